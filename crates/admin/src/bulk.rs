@@ -88,7 +88,7 @@ impl AdminService {
         if let Some(outcome) = existing() {
             return Ok(outcome);
         }
-        let reply = self.register(&new, leniency).await?;
+        let reply = self.register(GroupKind::Kv, &new, leniency).await?;
         // Another caller may have created a group with this name concurrently.
         let concurrent = reply.exists.then(existing).flatten();
         Ok(concurrent.unwrap_or_else(|| outcome(&new.name, reply.group, false, reply.error)))

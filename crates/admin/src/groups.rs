@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{GroupKind, GroupRecord, MetaReply, check_group_name, meta_command};
+use pontoon_node::meta::{GroupKind, GroupRecord, MetaReply};
 use pontoon_raft_core::types::GroupId;
 use tonic::{Extensions, Status};
 
@@ -29,21 +29,6 @@ pub(super) fn noun(kind: GroupKind) -> &'static str {
 }
 
 impl AdminService {
-    /// Creates a log and waits until it accepts appends.
-    pub(super) async fn create_log_group(&self, name: String, replicas: u32) -> Result<GroupRecord, Status> {
-        check_group_name(&name).map_err(Status::invalid_argument)?;
-        // Without an explicit count, the group's target is three replicas. It gets them once the cluster has
-        // enough stores.
-        let create = meta_command::CreateGroup {
-            name: name.clone(),
-            kind: GroupKind::Log as i32,
-            replicas,
-            wished: REPLICAS_DEFAULT,
-        };
-        let reply = self.change(meta_command::Change::CreateGroup(create)).await?;
-        self.created(&name, reply).await
-    }
-
     /// Converts the registry's reply to a creation into the call's result, once the group accepts commands.
     pub(super) async fn created(&self, name: &str, reply: MetaReply) -> Result<GroupRecord, Status> {
         if reply.exists {
@@ -113,12 +98,29 @@ impl AdminService {
     ) -> Result<GroupRecord, Status> {
         let is_current = self.catch_up().await;
         let noun = noun(kind);
-        let is_meant = |group: &&GroupRecord| group.kind() == kind && Caller::sees(caller, group);
-        self.registry().group_named(name).filter(is_meant).cloned().ok_or_else(|| {
-            if !is_current {
-                return unconfirmed_absence(noun, name);
-            }
-            Status::not_found(format!("there is no {noun} {name:?}; `pontoon {noun} list` shows them"))
+        match self.registry().group_named(name).filter(|group| Caller::sees(caller, group)) {
+            Some(group) if group.kind() == kind => Ok(group.clone()),
+            _ if !is_current => Err(unconfirmed_absence(noun, name)),
+            Some(other) => Err(Status::not_found(format!(
+                "there is no {noun} {name:?}: it is a {is}; see `pontoon {is} --help`",
+                is = self::noun(other.kind())
+            ))),
+            None => Err(Status::not_found(format!(
+                "there is no {noun} {name:?}; `pontoon {noun} list` shows them"
+            ))),
+        }
+    }
+
+    /// Returns the keyspace or the log with this name, if it is visible to the caller.
+    pub(super) async fn keyspace_or_log(
+        &self,
+        caller: &Extensions,
+        name: &str,
+    ) -> Result<GroupRecord, Status> {
+        self.group_of(caller, GroupKind::Kv, name).await.or_else(|absent| {
+            let is_meant =
+                |group: &&GroupRecord| group.kind() == GroupKind::Log && Caller::sees(caller, group);
+            self.registry().group_named(name).filter(is_meant).cloned().ok_or(absent)
         })
     }
 

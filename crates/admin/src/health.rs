@@ -58,7 +58,7 @@ pub struct HealthFacts {
     started: Instant,
     data_dir: PathBuf,
     tls: Tls,
-    limits: Limits,
+    pub(crate) limits: Limits,
     lately: Arc<RecentStats>,
     settings: Vec<api::StoreSetting>,
     starts: Starts,

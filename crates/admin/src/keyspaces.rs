@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::definition::Leniency;
 use super::AdminService;
 use super::bulk::Answers;
+use super::groups::noun;
 
 pub(crate) mod definition;
 mod save;
@@ -39,37 +40,101 @@ impl AdminService {
         Ok(asked_ms.unwrap_or_else(|| millis(GRACE)))
     }
 
-    /// Returns the soft-deleted keyspaces with this name, or all of them if `name` is empty.
-    fn retired(&self, name: &str) -> Vec<(GroupRecord, Retirement)> {
+    /// Returns the soft-deleted groups of a kind with this name, or all of them if `name` is empty.
+    fn retired(&self, kind: GroupKind, name: &str) -> Vec<(GroupRecord, Retirement)> {
         let registry = self.registry();
         let of_name = registry.retired_groups().filter(|(g, _)| name.is_empty() || g.name == name);
         let mut found: Vec<_> = of_name
-            .filter(|(group, _)| group.kind() == GroupKind::Kv)
+            .filter(|(group, _)| group.kind() == kind)
             .map(|(group, retirement)| (group.clone(), retirement))
             .collect();
         found.sort_by(|(a, _), (b, _)| (&a.name, a.group).cmp(&(&b.name, b.group)));
         found
     }
 
-    /// Resolves a name and an optional id (0 for any) to exactly one soft-deleted keyspace.
-    fn retired_one(&self, name: &str, id: u64) -> Result<GroupId, Status> {
-        let mut found = self.retired(name);
+    /// Resolves a name and an optional id (0 for any) to exactly one soft-deleted group.
+    fn retired_one(&self, kind: GroupKind, name: &str, id: u64) -> Result<GroupId, Status> {
+        let (mut found, noun) = (self.retired(kind, name), noun(kind));
         found.retain(|(group, _)| id == 0 || group.group == id);
         match &found[..] {
             [(one, _)] => Ok(one.id()),
             [] => Err(Status::not_found(format!(
-                "there is no deleted keyspace {name:?} that can be undeleted; `pontoon keyspace list --deleted` shows \
-                 the deleted keyspaces"
+                "there is no deleted {noun} {name:?} that can be undeleted; `pontoon {noun} list --deleted` shows \
+                 the deleted {noun}s"
             ))),
             several => {
                 let ids: Vec<_> = several.iter().map(|(group, _)| format!("{:016x}", group.group)).collect();
                 Err(Status::failed_precondition(format!(
-                    "several deleted keyspaces were called {name:?}: choose one by its id, {}; `pontoon keyspace list \
+                    "several deleted {noun}s were called {name:?}: choose one by its id, {}; `pontoon {noun} list \
                      --deleted` shows when each was deleted",
                     ids.join(" or ")
                 )))
             }
         }
+    }
+
+    pub(crate) async fn retire_group(
+        &self,
+        kind: GroupKind,
+        request: Request<api::RetireRequest>,
+    ) -> Result<Response<api::RetireResponse>, Status> {
+        let with_shards = !request.metadata().contains_key(WITHOUT_SHARDS);
+        let api::RetireRequest { name, id, grace_ms } = request.into_inner();
+        self.catch_up().await;
+        let grace_ms = Self::grace(grace_ms)?;
+        let id = self.id_or_named(kind, &name, id)?;
+        self.check_kind(kind, &name, id)?;
+        let at_ms = self.node.time_not_passed_ms(&self.registry());
+        let retirement =
+            (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
+        let (reply, shards) = self.delete_tenant(&name, id, retirement, with_shards).await?;
+        if !reply.is_done() {
+            return Err(Status::failed_precondition(reply.error));
+        }
+        Ok(Response::new(api::RetireResponse { until_ms: retirement.map(|it| it.until_ms), shards }))
+    }
+
+    pub(crate) async fn undelete_group(
+        &self,
+        kind: GroupKind,
+        request: Request<api::UndeleteRequest>,
+    ) -> Result<Response<api::UndeleteResponse>, Status> {
+        let api::UndeleteRequest { name, id, new_name } = request.into_inner();
+        let new_name = if new_name.is_empty() { name.clone() } else { new_name };
+        self.catch_up().await;
+        // The keyspace may already be undeleted, if this request is a retry after a lost response.
+        let is_back = self.registry().group_named(&new_name).is_some_and(|group| group.group == id);
+        let group = if is_back { GroupId(id) } else { self.retired_one(kind, &name, id)? };
+        let registry = self.registry();
+        let record = registry.groups.get(&group.0);
+        let record = record.ok_or_else(|| Status::not_found("it is permanently deleted"))?;
+        let batch = Tenants(&registry).undeletion(record, &new_name).map_err(Status::already_exists)?;
+        let reply = self.change_all(batch).await?;
+        match reply {
+            reply if reply.is_done() => {}
+            reply if reply.exists => return Err(Status::already_exists(reply.error)),
+            reply if reply.missing => return Err(Status::not_found(reply.error)),
+            reply => return Err(Status::invalid_argument(reply.error)),
+        }
+        self.wait_until_it_serves(&new_name, group).await?;
+        let registry = self.registry();
+        let record = registry.groups.get(&group.0);
+        let record = record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))?;
+        for shard in Tenants(&registry).shards(record) {
+            self.wait_until_it_serves(&shard.name, shard.id()).await?;
+        }
+        Ok(Response::new(api::UndeleteResponse { keyspace: Some(self.keyspace(record).await) }))
+    }
+
+    pub(crate) async fn list_retired_groups(&self, kind: GroupKind) -> api::ListRetiredResponse {
+        self.catch_up().await;
+        let keyspaces = self.retired(kind, "").into_iter().map(|(group, retirement)| api::RetiredKeyspace {
+            name: group.name,
+            id: group.group,
+            at_ms: retirement.at_ms,
+            until_ms: retirement.until_ms,
+        });
+        api::ListRetiredResponse { keyspaces: keyspaces.collect() }
     }
 }
 
@@ -106,65 +171,21 @@ impl Keyspaces for AdminService {
         &self,
         request: Request<api::RetireRequest>,
     ) -> Result<Response<api::RetireResponse>, Status> {
-        let with_shards = !request.metadata().contains_key(WITHOUT_SHARDS);
-        let api::RetireRequest { name, id, grace_ms } = request.into_inner();
-        self.catch_up().await;
-        let grace_ms = Self::grace(grace_ms)?;
-        let id = self.id_or_named(GroupKind::Kv, &name, id)?;
-        self.check_kind(GroupKind::Kv, &name, id)?;
-        let at_ms = self.node.time_not_passed_ms(&self.registry());
-        let retirement =
-            (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
-        let (reply, shards) = self.delete_tenant(&name, id, retirement, with_shards).await?;
-        if !reply.is_done() {
-            return Err(Status::failed_precondition(reply.error));
-        }
-        Ok(Response::new(api::RetireResponse { until_ms: retirement.map(|it| it.until_ms), shards }))
+        self.retire_group(GroupKind::Kv, request).await
     }
 
     async fn undelete(
         &self,
         request: Request<api::UndeleteRequest>,
     ) -> Result<Response<api::UndeleteResponse>, Status> {
-        let api::UndeleteRequest { name, id, new_name } = request.into_inner();
-        let new_name = if new_name.is_empty() { name.clone() } else { new_name };
-        self.catch_up().await;
-        // The keyspace may already be undeleted, if this request is a retry after a lost response.
-        let is_back = self.registry().group_named(&new_name).is_some_and(|group| group.group == id);
-        let group = if is_back { GroupId(id) } else { self.retired_one(&name, id)? };
-        let registry = self.registry();
-        let record = registry.groups.get(&group.0);
-        let record = record.ok_or_else(|| Status::not_found("it is permanently deleted"))?;
-        let batch = Tenants(&registry).undeletion(record, &new_name).map_err(Status::already_exists)?;
-        let reply = self.change_all(batch).await?;
-        match reply {
-            reply if reply.is_done() => {}
-            reply if reply.exists => return Err(Status::already_exists(reply.error)),
-            reply if reply.missing => return Err(Status::not_found(reply.error)),
-            reply => return Err(Status::invalid_argument(reply.error)),
-        }
-        self.wait_until_it_serves(&new_name, group).await?;
-        let registry = self.registry();
-        let record = registry.groups.get(&group.0);
-        let record = record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))?;
-        for shard in Tenants(&registry).shards(record) {
-            self.wait_until_it_serves(&shard.name, shard.id()).await?;
-        }
-        Ok(Response::new(api::UndeleteResponse { keyspace: Some(self.keyspace(record).await) }))
+        self.undelete_group(GroupKind::Kv, request).await
     }
 
     async fn list_retired(
         &self,
         _: Request<api::ListRetiredRequest>,
     ) -> Result<Response<api::ListRetiredResponse>, Status> {
-        self.catch_up().await;
-        let keyspaces = self.retired("").into_iter().map(|(group, retirement)| api::RetiredKeyspace {
-            name: group.name,
-            id: group.group,
-            at_ms: retirement.at_ms,
-            until_ms: retirement.until_ms,
-        });
-        Ok(Response::new(api::ListRetiredResponse { keyspaces: keyspaces.collect() }))
+        Ok(Response::new(self.list_retired_groups(GroupKind::Kv).await))
     }
 
     type CreateManyStream = Answers<api::CreateManyResponse>;

@@ -209,6 +209,7 @@ impl AdminService {
             closed: registry.is_closed(record.id()),
             settings: Tenants(&registry).with_parent(record, record.reported_settings()),
             shards: Tenants(&registry).shard_names(record),
+            is_log: record.kind() == GroupKind::Log,
             replicas_live: u32::try_from(record.live_voters(alive)).ok(),
         }
     }
@@ -385,7 +386,8 @@ impl Admin for AdminService {
         request: Request<api::CreateLogRequest>,
     ) -> Result<Response<api::CreateLogResponse>, Status> {
         let api::CreateLogRequest { name, replicas } = request.into_inner();
-        let record = self.create_log_group(name, replicas).await?;
+        let definition = api::NewKeyspace { name, replicas, ..Default::default() };
+        let record = self.create_group(GroupKind::Log, definition, Default::default()).await?;
         Ok(Response::new(api::CreateLogResponse { log: Some(logs::log(self.keyspace(&record).await)) }))
     }
 

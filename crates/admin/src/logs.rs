@@ -1,6 +1,9 @@
 //! Calls that append to, read and tail logs.
 
+mod lifecycle;
+mod quota;
 mod tail;
+mod trim;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,30 +12,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use pontoon_cluster::random_entry_id;
-use pontoon_gateway::Caller;
-use pontoon_kv::internal::log::{PinnedLog, encode_since, is_expired, pin};
+use pontoon_gateway::{Caller, TenantCall, TenantWork};
+use pontoon_kv::internal::log::{Conditions, Control, PinnedLog, encode_append, is_expired, pin};
+use pontoon_kv::internal::{Ownership, propose_status};
 use pontoon_kv::log::{Append, AppendRefused, ENTRY_BYTES_MAX, LogEntry, LogState, decode_reply};
-use pontoon_kv::outcome;
-use pontoon_node::meta::{GroupKind, GroupRecord};
-use pontoon_node::{ProposeError, ReadError};
+use pontoon_kv::{EtcdError, outcome};
+use pontoon_node::ReadError;
+use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord};
 use pontoon_proto::metadata::{LAST_ENTRY_ID, SINCE};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
+use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::lifecycle::check_log_change;
 use super::AdminService;
-
-mod trim;
 
 /// The most entry bytes in one response.
 const PAGE_BYTES: usize = 1 << 20;
 /// The most entries in one response.
 const PAGE_ENTRIES: usize = 10_000;
 
-/// The longest time for which a description waits for a read index. Without a quorum it shows the local state.
-const DESCRIBE_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time for which a description or a refusal waits for a read index. Without a quorum it uses the local state.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest time for which a call that cannot be forwarded waits for the local replica to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -60,7 +64,7 @@ fn entry(entry: LogEntry) -> api::LogEntry {
 /// Reads entries from the index `from`, and returns them with the log's last index.
 ///
 /// # Errors
-/// OUT_OF_RANGE if the reader would miss a trimmed entry.
+/// OUT_OF_RANGE if the reader would miss a trimmed entry, and FAILED_PRECONDITION if it may have read a lost one.
 async fn read_page(
     log: Arc<LogState>,
     from: LogIndex,
@@ -68,8 +72,8 @@ async fn read_page(
 ) -> Result<(Vec<LogEntry>, LogIndex), Status> {
     let read = move || {
         let log = pin(&log)?;
-        if let Err(trimmed) = check_retained(&log, from) {
-            return Ok(Err(trimmed));
+        if let Err(missing) = check_retained(&log, from).and_then(|()| check_not_lost(&log, from)) {
+            return Ok(Err(missing));
         }
         Ok(Ok((log.read(from, most, PAGE_BYTES)?, log.last())))
     };
@@ -91,6 +95,24 @@ fn check_retained(log: &PinnedLog, from: LogIndex) -> Result<(), Status> {
     )))
 }
 
+/// Fails if the entry before `from` may be lost. A reader that has stopped at the last surviving entry has seen nothing that the
+/// log lacks, so it continues.
+fn check_not_lost(log: &PinnedLog, from: LogIndex) -> Result<(), Status> {
+    let (control, from) = (log.control(), from.0);
+    let lost = control.lost_at(from.saturating_sub(1)).filter(|lost| from <= lost.through);
+    // An index that the log has not reached comes from another copy of it.
+    let beyond = control.lost().last().copied().filter(|_| from > log.next_index());
+    match lost.or(beyond).filter(|_| from > log.trim().through) {
+        Some(lost) => Err(Status::failed_precondition(format!(
+            "cannot read from {from}: the entries after {} may be lost, because the log was restored, promoted by force or \
+             recovered; discard what you have read after that entry, and read from {}",
+            lost.after,
+            lost.after + 1
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Parses the metadata [`SINCE`] of an append.
 fn since<T>(request: &Request<T>) -> Result<Option<u64>, Status> {
     let parse = |value: &MetadataValue<_>| value.to_str().ok()?.parse().ok();
@@ -109,17 +131,25 @@ fn refused(refused: AppendRefused) -> Status {
             status
         }
         AppendRefused::IdTaken { .. } => Status::already_exists(message),
+        AppendRefused::Fenced => reworded(&EtcdError::Fenced.status(), message),
+        AppendRefused::Incoming => not_executed(reworded(&EtcdError::Restoring.status(), message)),
+        AppendRefused::OverQuota => not_executed(reworded(&EtcdError::NoSpace.status(), message)),
         AppendRefused::Unknown => Status::unimplemented(message),
     }
 }
 
-fn not_proposed(error: &ProposeError) -> Status {
-    match error {
-        ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
-            Status::resource_exhausted(error.to_string())
-        }
-        _ => Status::unavailable(format!("{error}; retry with the same id")),
-    }
+/// Returns the error that a keyspace has in the same state, with a log's message.
+fn reworded(status: &Status, message: String) -> Status {
+    Status::with_metadata(status.code(), message, status.metadata().clone())
+}
+
+fn not_executed(status: Status) -> Status {
+    outcome::mark(status, outcome::NOT_EXECUTED)
+}
+
+/// Marks a write that has reached no replica. A client would otherwise have to assume that it may have been executed.
+fn not_located(status: Status) -> Status {
+    if status.code() == tonic::Code::Unavailable { not_executed(status) } else { status }
 }
 
 fn not_read(error: &ReadError) -> Status {
@@ -137,8 +167,8 @@ enum LogLocation {
 
 /// Converts the description of a log's group.
 pub(super) fn log(group: api::Keyspace) -> api::Log {
-    let api::Keyspace { name, id, replicas_wanted, replicas, leader, term, .. } = group;
-    api::Log { name, id, replicas_wanted, replicas, leader, term }
+    let api::Keyspace { name, id, replicas_wanted, replicas, leader, term, settings, .. } = group;
+    api::Log { name, id, replicas_wanted, replicas, leader, term, settings }
 }
 
 impl AdminService {
@@ -183,6 +213,10 @@ impl AdminService {
         tokio::time::timeout(OPEN_TIMEOUT, opened).await.ok()?
     }
 
+    async fn propose_to_log(&self, log: &LogState, command: Bytes) -> Result<Bytes, Status> {
+        self.node.propose(log.group(), command).await.map_err(|error| propose_status(&error))
+    }
+
     pub(super) async fn log_described(
         &self,
         mut request: Request<api::DescribeLogRequest>,
@@ -193,7 +227,9 @@ impl AdminService {
             LogLocation::Here(log) => log,
             LogLocation::Elsewhere(channel) => return AdminClient::new(channel).describe_log(request).await,
         };
-        let _ = tokio::time::timeout(DESCRIBE_BARRIER_TIMEOUT, self.node.read_barrier(log.group())).await;
+        let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(log.group())).await;
+        let (ownership, quota_bytes) = (self.log_ownership(&log), self.log_quota(&log).unwrap_or(0));
+        let lost = log.control().borrow().lost().to_vec();
         let (figures, trim) =
             blocking(move || pin(&log).and_then(|log| Ok((log.figures()?, log.trim())))).await?;
         let last_id = if figures.last_id == EntryId::NONE { Bytes::new() } else { id_bytes(figures.last_id) };
@@ -206,6 +242,10 @@ impl AdminService {
             applied: figures.applied.0,
             trimmed: trim.through,
             snapshot_bytes: trim.snapshot_bytes,
+            incoming: ownership.is_incoming(),
+            fenced: matches!(ownership, Ownership::Left(_)),
+            lost,
+            quota_bytes,
         }))
     }
 
@@ -233,23 +273,32 @@ impl AdminService {
         let prerequisite =
             asked.prerequisite.as_ref().map(|p| parse_id(p, "the prerequisite")).transpose()?;
         let since = since(&request)?;
-        let log = match self.locate_log(&asked.name, &mut request).await? {
+        let log = match self.locate_log(&asked.name, &mut request).await.map_err(not_located)? {
             LogLocation::Here(log) => log,
             LogLocation::Elsewhere(channel) => {
                 request.get_mut().id = id_bytes(id);
                 return AdminClient::new(channel).append_log(request).await;
             }
         };
-        let command = encode_since(&Append { id, prerequisite, data: asked.data }, since);
-        let reply = self.node.propose(log.group(), command).await.map_err(|e| not_proposed(&e))?;
+        let mut call = TenantCall::admit(&request, &log, TenantWork::Write(asked.data.len())).await?;
+        self.check_log_writable(&log).await?;
+        let append = Append { id, prerequisite, data: asked.data };
+        let quota = self.check_append_quota(&asked.name, &log, &append).await?;
+        let quota_bytes = quota.filter(|_| self.node.require(&self.registry(), ClusterVersion::V0_5).is_ok());
+        let command = encode_append(&append, Conditions { since, quota_bytes });
+        let reply = call.run(self.propose_to_log(&log, command)).await?;
         if is_expired(&reply) {
             return Err(Status::out_of_range(
                 "the log has forgotten the ids of entries that it trimmed since the first attempt, so the entry may have \
                  been appended; check the log's snapshot or your own state",
             ));
         }
-        let appended =
-            decode_reply(&reply).map_err(|e| outcome::internal(e.to_string()))?.map_err(refused)?;
+        let appended = match (decode_reply(&reply).map_err(|e| outcome::internal(e.to_string()))?, quota) {
+            (Err(AppendRefused::OverQuota), Some(quota)) => {
+                return Err(quota::over_quota(&asked.name, log.used_bytes(), quota));
+            }
+            (result, _) => result.map_err(refused)?,
+        };
         Ok(Response::new(api::AppendLogResponse {
             id: id_bytes(id),
             index: appended.index.0,
@@ -266,15 +315,21 @@ impl AdminService {
             LogLocation::Here(log) => log,
             LogLocation::Elsewhere(channel) => return AdminClient::new(channel).read_log(request).await,
         };
-        self.node.read_barrier(log.group()).await.map_err(|e| not_read(&e))?;
+        let mut call = TenantCall::admit(&request, &log, TenantWork::Scan).await?;
         let most = match usize::try_from(asked.entries_max).unwrap_or(usize::MAX) {
             0 => PAGE_ENTRIES,
             most => most.min(PAGE_ENTRIES),
         };
-        let (entries, last) = read_page(log, LogIndex(asked.from), most).await?;
+        let read = async {
+            self.check_log_readable(&log).await?;
+            read_page(Arc::clone(&log), LogIndex(asked.from), most).await
+        };
+        let (entries, last) = call.run(read).await?;
         let more = entries.last().is_some_and(|entry| entry.index < last);
         let entries = entries.into_iter().map(entry).collect();
-        Ok(Response::new(api::ReadLogResponse { entries, more }))
+        let response = api::ReadLogResponse { entries, more };
+        call.count(response.encoded_len());
+        Ok(Response::new(response))
     }
 
     pub(super) async fn log_tail(
@@ -289,14 +344,18 @@ impl AdminService {
                 return Ok(stream.map(|stream| stream.boxed() as Tail));
             }
         };
+        let call = TenantCall::admit(&request, &log, TenantWork::Stream).await?;
         // After the barrier, this replica has every entry that was acknowledged before the call, so the starting index is exact.
-        self.node.read_barrier(log.group()).await.map_err(|e| not_read(&e))?;
+        self.check_log_readable(&log).await?;
         let from = match asked.from {
             Some(from) => LogIndex(from.max(1)),
             None => log.last().borrow().next(),
         };
+        let reader = Arc::clone(&log);
+        check_not_lost(&blocking(move || pin(&reader)).await?, from)?;
         let first = Ok(api::TailLogResponse { entries: Vec::new(), next: from.0 });
-        let follower = Follower { last: log.last(), ended: log.ended(), next: from, log };
+        let follower =
+            Follower { last: log.last(), ended: log.ended(), control: log.control(), next: from, log, call };
         let pages = futures_util::stream::try_unfold(follower, Follower::next_page);
         Ok(Response::new(futures_util::stream::iter([first]).chain(pages).boxed()))
     }
@@ -307,7 +366,9 @@ struct Follower {
     log: Arc<LogState>,
     last: tokio::sync::watch::Receiver<LogIndex>,
     ended: tokio::sync::watch::Receiver<bool>,
+    control: tokio::sync::watch::Receiver<Control>,
     next: LogIndex,
+    call: TenantCall,
 }
 
 impl Follower {
@@ -318,6 +379,9 @@ impl Follower {
             _ = self.ended.wait_for(|ended| *ended) => {
                 return Err(Status::unavailable("this store no longer serves the log; continue at another store"));
             }
+            _ = self.control.wait_for(|control| control.fence().is_some()) => {
+                return Err(refused(AppendRefused::Fenced));
+            }
             there = self.last.wait_for(|last| *last >= next) => if there.is_err() {
                 return Err(Status::unavailable("this store no longer serves the log; continue at another store"));
             },
@@ -327,7 +391,9 @@ impl Follower {
             entries.last().ok_or_else(|| outcome::internal("the last entry of a log cannot be read"))?;
         self.next = last.index.next();
         let entries = entries.into_iter().map(entry).collect();
-        Ok(Some((api::TailLogResponse { entries, next: self.next.0 }, self)))
+        let response = api::TailLogResponse { entries, next: self.next.0 };
+        self.call.count(response.encoded_len());
+        Ok(Some((response, self)))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use pontoon_cluster::observed;
 use pontoon_node::meta::meta_command::{Change, MoveReplica, Step};
-use pontoon_node::meta::{GroupKind, GroupRecord, ReplicaState, StoreRecord};
+use pontoon_node::meta::{GroupRecord, ReplicaState, StoreRecord};
 use pontoon_proto::v1 as api;
 use tonic::{Extensions, Status};
 
@@ -21,7 +21,7 @@ impl AdminService {
         let api::MoveRequest { name, to, from } = request;
         let mut refused = String::new();
         for _ in 0..TRIES {
-            let record = self.group_of(caller, GroupKind::Kv, &name).await?;
+            let record = self.keyspace_or_log(caller, &name).await?;
             let to = self.resolve_store(&to)?;
             let from = if from.is_empty() { None } else { Some(self.resolve_store(&from)?.store) };
             let there = record.on(to.store).filter(|replica| replica.state() != ReplicaState::Removing);

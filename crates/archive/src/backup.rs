@@ -15,8 +15,11 @@ use pontoon_bucket::Bucket;
 use pontoon_cluster::UsageError;
 use pontoon_kv::internal::Ownership;
 use pontoon_node::DriverStep;
-use pontoon_proto::v1::{ListLogsRequest, ListStoresRequest};
+use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::logs_client::LogsClient;
+use pontoon_proto::v1::{DescribeLogRequest, ListLogsRequest, ListStoresRequest, Log, NewKeyspace};
 use serde::Serialize;
+use tonic::{Code, Response};
 
 use crate::compat::manifest::MANIFEST;
 use crate::error::{Error, unusable};
@@ -26,7 +29,7 @@ use crate::operators::read_operators;
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::check_key;
 use crate::reader::survey::check_copy;
-use crate::session::{Retry, Session, require_current};
+use crate::session::{Channel, Retry, Session, is_denied, require_current};
 use crate::snapshot::definition;
 use crate::{Catalogue, SavedGroup, histories, now_ms};
 
@@ -177,16 +180,28 @@ async fn list_groups(session: &Session) -> anyhow::Result<Vec<SavedGroup>> {
     let describe =
         async |store| definition::describe(&store, &[]).await.map_err(|status| store.refusal(&status));
     let keyspaces = session.with_failover(describe).await?;
-    let logs = session
-        .admin(Retry::Idempotent, async |client| require_current(client.list_logs(ListLogsRequest {}).await?))
-        .await?;
-    let logs = logs.logs.into_iter().map(|log| SavedGroup {
-        id: log.id,
-        name: log.name,
-        is_log: true,
-        replicas: log.replicas_wanted,
-        ..SavedGroup::default()
-    });
+    let list = async |channel: Channel| {
+        let mut client = LogsClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        match client.list_log_definitions(ListLogsRequest {}).await {
+            Err(status) if is_denied(&status) => {}
+            listed => {
+                return Ok(require_current(listed?)?
+                    .map(|it| it.keyspaces.into_iter().map(definition::of).collect()));
+            }
+        }
+        // The logs of release 0.4 have only a replica count.
+        let listed = AdminClient::new(channel)
+            .max_decoding_message_size(usize::MAX)
+            .list_logs(ListLogsRequest {})
+            .await;
+        let definition = |log: Log| {
+            (log.id, NewKeyspace { name: log.name, replicas: log.replicas_wanted, ..Default::default() })
+        };
+        Ok(require_current(listed?)?.map(|it| Vec::from_iter(it.logs.into_iter().map(definition))))
+    };
+    let logs = session.call(Retry::Idempotent, list).await?.into_iter();
+    let logs =
+        logs.map(|(id, definition)| SavedGroup { is_log: true, ..SavedGroup::keyspace(id, definition) });
     Ok(keyspaces
         .into_iter()
         .map(|(id, definition)| SavedGroup::keyspace(id, definition))
@@ -204,17 +219,25 @@ async fn select_groups(exclude: &[String], session: &Session) -> anyhow::Result<
     Ok(groups)
 }
 
-/// Handles a failure to save a group. Returns `Ok`, so that the backup skips it, if it is a keyspace that was
+/// Handles a failure to save a group. Returns `Ok`, so that the backup skips it, if it was
 /// deleted or is still being restored or imported. Otherwise returns the error with advice.
 async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, session: &Session) -> anyhow::Result<()> {
     let (noun, name) = (GroupKind::of(group).noun(), &group.name);
-    if !group.is_log
-        && let Ok(store) = session.connect().await
-        && let Ok(found) = store.look(name).await
-        && found.is_none_or(|found| Ownership::of(&found).is_incoming())
-    {
+    let is_unserved = async {
+        if !group.is_log {
+            let found = session.connect().await?.look(name).await?;
+            return Ok(found.is_none_or(|found| Ownership::of(&found).is_incoming()));
+        }
+        let request = DescribeLogRequest { name: name.clone() };
+        let describe = async |client: &mut AdminClient<_>| match client.describe_log(request.clone()).await {
+            Err(status) if status.code() == Code::NotFound => Ok(Response::new(true)),
+            found => Ok(found?.map(|found| found.incoming)),
+        };
+        session.admin(Retry::Idempotent, describe).await
+    };
+    if is_unserved.await.unwrap_or(false) {
         session.note(&format!(
-            "keyspace {name} is left out: it was deleted, or its restore or import is not finished"
+            "{noun} {name} is left out: it was deleted, or its restore or import is not finished"
         ));
         return Ok(());
     }

@@ -85,6 +85,7 @@ pub use reader::restore_point::{Plan, PlanError, RestorePoint, Until};
 pub use reader::survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
 pub use rekey::{RekeyReport, rekey_backup};
 pub use restore::keyspace::{RestoredKeyspace, RevisionBump, clone_keyspace, restore_keyspace};
+pub use restore::log::clone_log;
 pub use restore::{
     FailedGroup, KeyspaceRestoreOptions, Reached, RestoreMode, RestoreOptions, RestoreReport, restore,
     restore_keyspace_from_backup, restore_keyspace_from_backup_with, restore_keyspace_from_file,

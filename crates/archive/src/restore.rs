@@ -1,8 +1,8 @@
 //! Restores a backup of any format into a cluster that has none of its groups.
 //!
 //! A restore may be killed at any point and run again. An existing keyspace counts as restored if the registry records that it
-//! was restored from the same data, or if it has the saved keys and users at the saved revision. A log that is a prefix of the
-//! saved one is completed. Any other group of the same name is left unchanged and reported.
+//! was restored from the same data, or if it has the saved keys and users at the saved revision. The same holds for a log with
+//! the saved entries. Any other group of the same name is left unchanged and reported.
 
 use anyhow::{Context as _, bail};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -31,7 +31,7 @@ use keyspace::{Attempt, RestoredKeyspace, RevisionBump, TRANSFERS, create_empty,
 use other_owners::OtherOwners;
 
 pub(crate) mod keyspace;
-mod log;
+pub(crate) mod log;
 mod other_owners;
 pub(crate) mod revocations;
 pub(crate) mod shards;
@@ -93,7 +93,7 @@ impl RestoreMode {
 /// The options of [`restore`]. The default restores the latest state of everything.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
-    /// Restores only this keyspace and its shards, and no operators.
+    /// Restores only this log, or this keyspace and its shards, and no operators.
     pub keyspace: Option<String>,
     /// The new name of [`Self::keyspace`].
     pub rename: Option<String>,
@@ -174,7 +174,7 @@ pub struct Reached {
     pub kind: GroupKind,
     /// The name of the keyspace or log in the restored cluster.
     pub name: String,
-    /// The saved revision that was restored. For a log, the index of its last entry in the saved cluster.
+    /// The saved revision that was restored. For a log, the index of its last change.
     pub revision: i64,
     /// The raised revision at which the keyspace continues, if this run has raised it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -365,6 +365,7 @@ async fn run(
         until: args.at,
         history: args.history.as_deref(),
         keyspace: args.keyspace.as_deref(),
+        may_name_log: true,
         with_shards: !mode.without_shards,
         ..Query::default()
     };
@@ -489,7 +490,15 @@ pub(crate) async fn restore_group(
 ) -> anyhow::Result<Reached> {
     let file = data.copy_to(group, Scratch::new()?).await?;
     if group.is_log {
-        let kept = !mode.dry_run && log::restore_log(name, file.path(), group.replicas, session).await?;
+        let (wanted, bump) =
+            mode.resolve((name, None), group.definition(), &Overrides::default(), safe_bump(data), session);
+        let mut kept = false;
+        if !mode.dry_run {
+            match Box::pin(log::LogCopy::load(session, &wanted.definition, file.path())).await? {
+                Some(copy) => copy.open(bump.bump_revision).await?,
+                None => kept = true,
+            }
+        }
         return Ok(Reached::new(group, name, data, kept));
     }
     // The saved audit log is restored under another name, and has no clients.

@@ -286,6 +286,7 @@ async fn select_complete(
     let (name, session, begun) = (keyspace.name, keyspace.store.session(), Instant::now());
     let (history, own) = (args.history.as_deref(), session.lineages().await?);
     let query = Query {
+        may_name_log: false,
         with_shards: false,
         until: args.to,
         history,

@@ -15,6 +15,7 @@
 //! | `standby/report.rs` | compares the copies with the primary, and reports their readiness and lag |
 //! | `standby/claim.rs` | writes the fences to the ownership log |
 //! | `standby/promotion.rs` | decides when a keyspace is promoted |
+//! | `standby/logs.rs` | loads the logs, once all keyspaces are promoted |
 //! | `standby/late_copies.rs` | opens the copies that are undeleted or named after the promotion |
 //! | `standby/successor.rs` | notices that a restored cluster has replaced the primary |
 
@@ -25,7 +26,7 @@ use pontoon_cluster::{change_restores, one_line, random_id};
 use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
-use pontoon_node::meta::{META_GROUP, Registry, RestoreCommand, Standby};
+use pontoon_node::meta::{AUDIT_NAME, META_GROUP, Registry, RestoreCommand, Standby};
 use pontoon_proto::v1::PromotionCheck;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -46,6 +47,7 @@ mod deletions;
 mod follower;
 mod late_copies;
 mod loading;
+mod logs;
 mod operators;
 mod pace;
 mod promotion;
@@ -237,7 +239,7 @@ async fn revoke(history: &Bucket, fence: &Fence) -> anyhow::Result<Fence> {
     let catalogue = catalogue.ok_or_else(|| unusable(history.place(), "the history has no catalogue"))?;
     let mut lifted = fence.lifted(0);
     lifted.revoked = lifted.last_fence;
-    for group in catalogue.groups.iter().filter(|group| state::is_followed(group)) {
+    for group in catalogue.groups.iter().filter(|group| group.name != AUDIT_NAME) {
         let Some(fenced_ms) = fence.of(&group.name, group.id) else { continue };
         let by = RevisionBump::to_take_back(now_ms().saturating_sub(fenced_ms));
         // The primary may not have applied the previous raise.

@@ -96,8 +96,8 @@ impl From<Keyspace> for GroupDescription {
 }
 
 impl From<Log> for GroupDescription {
-    fn from(Log { name, id, replicas_wanted, replicas, leader, term }: Log) -> Self {
-        Keyspace { name, id, replicas_wanted, replicas, leader, term, ..Keyspace::default() }.into()
+    fn from(Log { name, id, replicas_wanted, replicas, leader, term, settings }: Log) -> Self {
+        Keyspace { name, id, replicas_wanted, replicas, leader, term, settings, ..Keyspace::default() }.into()
     }
 }
 
@@ -171,17 +171,6 @@ impl GroupDescription {
         let rows = rows.into_iter().chain(closed).chain(self.settings.rows()).chain(shards).chain(more);
         table(&["field", "value"], rows.map(|(field, value)| [field.to_owned(), value]))
     }
-}
-
-/// Prints the confirmation that a log was deleted.
-pub(super) fn print_deleted(name: String, global: &Global) -> anyhow::Result<()> {
-    #[derive(Serialize)]
-    struct Deleted {
-        name: String,
-        deleted: bool,
-    }
-    let answer = Deleted { name, deleted: true };
-    global.output.print(&answer, |answer| format!("log {} is deleted", answer.name))
 }
 
 #[cfg(test)]

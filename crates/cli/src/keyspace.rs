@@ -3,12 +3,12 @@
 pub(crate) mod bulk;
 pub(crate) mod certificates;
 mod credentials;
-mod definition;
-mod deletion;
+pub(crate) mod definition;
+pub(crate) mod deletion;
 mod hosts;
-mod limits;
+pub(crate) mod limits;
 mod list_file;
-mod move_replica;
+pub(crate) mod move_replica;
 mod moves;
 pub(crate) mod setting_flags;
 pub(crate) mod settings;
@@ -17,6 +17,7 @@ pub(crate) mod shard;
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use pontoon_archive::GroupKind;
 use pontoon_archive::internal::clone_without_shards;
 use pontoon_cluster::keyspace_name;
 use pontoon_proto::v1::{DescribeKeyspaceRequest, ListKeyspacesRequest, UnfinishedRestore};
@@ -26,7 +27,7 @@ use self::limits::{LimitUsage, Limits};
 use self::setting_flags::{LIMIT, SettingFlags};
 use crate::Global;
 use crate::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
-use crate::connect::{Retry, ask};
+use crate::connect::{Retry, Unanswered, ask};
 use crate::export::{self, ExportArgs};
 use crate::group::GroupDescription;
 use crate::health::Names;
@@ -196,14 +197,46 @@ impl std::fmt::Display for UnfinishedRow {
     }
 }
 
+/// Returns the name that a subcommand addresses, and the reason why it refuses a log of that name.
+fn refusal_for_logs(command: &KeyspaceCommand) -> Option<(String, &'static str)> {
+    let (name, why) = match command {
+        KeyspaceCommand::Save { name, .. } => {
+            (name, "a snapshot file holds keys; `pontoon backup` saves logs")
+        }
+        KeyspaceCommand::Clone { name, .. } => (name, "copy it with `pontoon log clone`"),
+        KeyspaceCommand::Rewind(args) => (
+            &args.name,
+            "its readers may have seen the entries that a rewind would remove; restore an earlier state with `pontoon restore \
+             URL --keyspace NAME --at TIME`",
+        ),
+        KeyspaceCommand::Export(args) => (&args.name, "etcd has no logs"),
+        _ => return None,
+    };
+    Some((name.clone(), why))
+}
+
 /// Runs a subcommand.
 pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Result<()> {
+    let refusal = refusal_for_logs(&command);
+    let result = Box::pin(run_on_keyspace(command, global)).await;
+    if let Some((name, why)) =
+        refusal.filter(|_| result.as_ref().is_err_and(|error| !error.is::<Unanswered>()))
+        && crate::log::description::described(&name, global).await.is_ok()
+    {
+        anyhow::bail!("{name:?} is a log, and this command is for keyspaces: {why}");
+    }
+    result
+}
+
+async fn run_on_keyspace(command: KeyspaceCommand, global: &Global) -> anyhow::Result<()> {
     match command {
         KeyspaceCommand::Create(args) => definition::run_create(args, global).await,
         KeyspaceCommand::Set(args) => {
             let name = args.name.clone();
-            definition::run_set(args, global).await?;
-            describe(name, global).await
+            match definition::run_set(args, global).await? {
+                true => crate::log::description::describe(name, global).await,
+                false => describe(name, global).await,
+            }
         }
         KeyspaceCommand::Limit { name, limits } => definition::run_limit(name, &limits.0, global).await,
         KeyspaceCommand::Close { name } => definition::run_close(name, true, global).await,
@@ -212,7 +245,7 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Certificates(command) => certificates::run(command, global).await,
         KeyspaceCommand::Hosts(args) => hosts::run(args, global).await,
         KeyspaceCommand::List { deleted: false } => list(global).await,
-        KeyspaceCommand::List { deleted: true } => deletion::list(global).await,
+        KeyspaceCommand::List { deleted: true } => deletion::list(GroupKind::Keyspace, global).await,
         KeyspaceCommand::Describe { name: None, from: Some(from) } => bulk::describe(&from, global).await,
         KeyspaceCommand::Describe { name, .. } => describe(name.unwrap_or_default(), global).await,
         KeyspaceCommand::Save { name, to, format, user } => {

@@ -1,28 +1,37 @@
 //! `pontoon log`: creates logs, appends to them, and reads, tails and trims them.
 
+use std::cell::Cell;
 use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Subcommand;
-use pontoon_cluster::{keyspace_name, random_entry_id};
+use pontoon_archive::GroupKind;
+use pontoon_cluster::{UsageError, keyspace_name, random_entry_id};
+use pontoon_kv::outcome;
 use pontoon_proto::metadata::SINCE;
 use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::{
-    AppendLogRequest, CreateLogRequest, DeleteLogRequest, DescribeLogRequest, ListLogsRequest, LogEntry,
-    ReadLogRequest, TailLogRequest,
+    AppendLogRequest, CreateLogRequest, ListLogsRequest, LogEntry, ReadLogRequest, TailLogRequest,
 };
 use pontoon_raft_core::types::EntryId;
 use serde::Serialize;
 use tonic::{Code, Request, Response, Status};
 
+use self::description::{describe, described, id_text};
 use super::Global;
-use super::connect::{Dialer, Retry, StreamEnd, ask, follow};
-use super::group::{GroupDescription, TypedId, print_deleted, typed_id};
+use super::connect::{Dialer, Retry, StreamEnd, ask, ask_any, follow};
+use super::group::{GroupDescription, TypedId, typed_id};
 use super::health::Names;
-use super::output::{OutputFormat, or_dash, print_text};
+use super::keyspace::setting_flags::{LOG, SettingFlags, Values};
+use super::keyspace::{definition, deletion, move_replica};
+use super::output::{OutputFormat, print_text};
+use super::units;
 
+pub(crate) mod description;
 mod trim;
 
 /// The subcommands of `log`.
@@ -33,14 +42,24 @@ pub(crate) enum LogCommand {
         /// The log's name: 1 to 63 lower-case letters, digits or inner hyphens; keyspaces and logs share one namespace
         #[arg(value_parser = keyspace_name)]
         name: String,
-        /// The number of replicas [default: 3, or the number of stores if that is less]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
-        replicas: Option<u32>,
+        #[command(flatten)]
+        settings: SettingFlags<LOG>,
+    },
+    /// Change a log's replica count, leader zone, quota, rate limits or class
+    Set {
+        /// The log's name
+        name: String,
+        #[command(flatten)]
+        settings: SettingFlags<LOG>,
     },
     /// List all logs
     #[command(visible_alias = "ls")]
-    List,
-    /// Show a log's replicas and indexes
+    List {
+        /// List the deleted logs that can be undeleted
+        #[arg(long)]
+        deleted: bool,
+    },
+    /// Show a log's replicas, indexes and limits
     Describe {
         /// The log's name
         name: String,
@@ -96,13 +115,46 @@ pub(crate) enum LogCommand {
         /// The log's name
         name: String,
     },
-    /// Delete a log with all its entries
+    /// Copy a live log, with its indexes, snapshot and definition; run it again after an interruption
+    Clone {
+        /// The log to copy
+        name: String,
+        /// The copy's name
+        #[arg(value_parser = keyspace_name)]
+        new_name: String,
+    },
+    /// Move one of a log's replicas to another store
+    Move {
+        /// The log's name
+        name: String,
+        /// The store that gets the replica
+        #[arg(long, value_name = "STORE")]
+        to: String,
+        /// The store that loses its replica [default: the one with the most replicas]
+        #[arg(long, value_name = "STORE")]
+        from: Option<String>,
+    },
+    /// Delete a log; it can be undeleted during a grace period
     Delete {
         /// The log's name
         name: String,
         /// The log's id from `describe`, which protects a newer log of the same name
         #[arg(long, value_name = "ID", value_parser = typed_id)]
         id: TypedId,
+        /// The period during which `undelete` works; 0 removes the entries at once [default: 24h]
+        #[arg(long, value_name = "D", value_parser = units::grace)]
+        grace: Option<Duration>,
+    },
+    /// Recover a deleted log during its grace period
+    Undelete {
+        /// The deleted log's name
+        name: String,
+        /// The log's id, if several deleted logs have this name
+        #[arg(long, value_name = "ID", value_parser = typed_id)]
+        id: Option<TypedId>,
+        /// Undelete it under this name, for example because the old name is in use
+        #[arg(long = "as", value_name = "NAME", value_parser = keyspace_name)]
+        new_name: Option<String>,
     },
 }
 
@@ -125,27 +177,9 @@ fn id_bytes(id: EntryId) -> Bytes {
     Bytes::copy_from_slice(&id.0.to_be_bytes())
 }
 
-fn id_text(bytes: &[u8]) -> String {
-    let id = bytes.try_into().map(u128::from_be_bytes);
-    id.map_or_else(|_| "?".to_owned(), |id| EntryId(id).to_string())
-}
-
 #[derive(Serialize)]
 struct Logs {
     logs: Vec<GroupDescription>,
-}
-
-#[derive(Serialize)]
-struct Description {
-    #[serde(flatten)]
-    log: GroupDescription,
-    first: u64,
-    last: u64,
-    last_id: Option<String>,
-    bytes: u64,
-    applied: u64,
-    trimmed: u64,
-    snapshot_bytes: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -204,8 +238,10 @@ struct SnapshotRow<'a> {
 /// Runs a subcommand.
 pub(crate) async fn run(command: LogCommand, global: &Global) -> anyhow::Result<()> {
     match command {
-        LogCommand::Create { name, replicas } => create(name, replicas, global).await,
-        LogCommand::List => list(global).await,
+        LogCommand::Create { name, settings } => create(&name, &settings.0, global).await,
+        LogCommand::Set { name, settings } => set(name, &settings.0, global).await,
+        LogCommand::List { deleted: false } => list(global).await,
+        LogCommand::List { deleted: true } => deletion::list(GroupKind::Log, global).await,
         LogCommand::Describe { name } => describe(name, global).await,
         LogCommand::Append { name, data, prereq, id, since } => {
             append(name, &data, prereq, id, since, global).await
@@ -222,15 +258,71 @@ pub(crate) async fn run(command: LogCommand, global: &Global) -> anyhow::Result<
                 OutputFormat::Table => trim::write_raw(&row),
             }
         }
-        LogCommand::Delete { name, id } => delete(name, id, global).await,
+        LogCommand::Clone { name, new_name } => {
+            pontoon_archive::clone_log(&crate::backup::session(global)?, &name, &new_name).await?;
+            GroupDescription::from(described(&new_name, global).await?.log.unwrap_or_default())
+                .print_ready("log", global)
+        }
+        LogCommand::Move { name, to, from } => {
+            described(&name, global).await?;
+            move_replica::run(name, to, from.unwrap_or_default(), global).await
+        }
+        LogCommand::Delete { name, id, grace } => {
+            let id = match id.certain() {
+                Some(id) => id,
+                None => id.given(described(&name, global).await.ok().and_then(|it| Some(it.log?.id))),
+            };
+            deletion::retire(GroupKind::Log, name, id, grace, global).await
+        }
+        LogCommand::Undelete { name, id, new_name } => {
+            deletion::undelete_one(GroupKind::Log, name, id, new_name, global).await
+        }
     }
 }
 
-async fn create(name: String, replicas: Option<u32>, global: &Global) -> anyhow::Result<()> {
-    let request = CreateLogRequest { name, replicas: replicas.unwrap_or(0) };
-    let answer =
-        ask(global, Retry::IfNotConnected, async |client| client.create_log(request.clone()).await).await?;
-    GroupDescription::from(answer.log.unwrap_or_default()).print_ready("log", global)
+async fn create(name: &str, values: &Values, global: &Global) -> anyhow::Result<()> {
+    let definition = values.definition(name).map_err(UsageError::new)?;
+    let created = ask_any(global, Retry::IfNotConnected, async |channel| {
+        // Stores of release 0.4 have only the first call.
+        if definition.limits.is_none() && definition.settings.is_none() {
+            let request = CreateLogRequest { name: name.to_owned(), replicas: definition.replicas };
+            let created = AdminClient::new(channel).create_log(request).await?;
+            return Ok(created.map(|it| GroupDescription::from(it.log.unwrap_or_default())));
+        }
+        let created = LogsClient::new(channel).define_log(definition.clone()).await?;
+        Ok(created.map(|it| it.keyspace.unwrap_or_default().into()))
+    });
+    created.await?.print_ready("log", global)
+}
+
+async fn set(name: String, values: &Values, global: &Global) -> anyhow::Result<()> {
+    if values.is_empty() {
+        let why = format!(
+            "nothing to set for {name:?}; give a flag such as --storage 10GiB, or see `pontoon log set --help`"
+        );
+        return Err(UsageError::new(why).into());
+    }
+    described(&name, global).await?;
+    definition::update(values.update(&name), global).await?;
+    describe(name, global).await
+}
+
+/// Whether an attempt that has failed with `status` may have appended its entry.
+fn may_have_appended(status: &Status) -> bool {
+    let is_refusal = matches!(
+        status.code(),
+        Code::InvalidArgument
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::FailedPrecondition
+            | Code::ResourceExhausted
+            | Code::PermissionDenied
+            | Code::Unauthenticated
+            | Code::Unimplemented
+    );
+    let is_not_executed =
+        status.metadata().get(outcome::METADATA).is_some_and(|it| it == outcome::NOT_EXECUTED);
+    std::error::Error::source(status).is_some() || !(is_refusal || is_not_executed)
 }
 
 async fn list(global: &Global) -> anyhow::Result<()> {
@@ -239,37 +331,6 @@ async fn list(global: &Global) -> anyhow::Result<()> {
     let answer = Logs { logs: answer.logs.into_iter().map(GroupDescription::from).collect() };
     let names = Names::ask(global).await;
     global.output.print(&answer, |answer| GroupDescription::list(&answer.logs, &names))
-}
-
-async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
-    let request = DescribeLogRequest { name };
-    let answer =
-        ask(global, Retry::Always, async |client| client.describe_log(request.clone()).await).await?;
-    let description = Description {
-        log: answer.log.unwrap_or_default().into(),
-        first: answer.first,
-        last: answer.last,
-        last_id: (!answer.last_id.is_empty()).then(|| id_text(&answer.last_id)),
-        bytes: answer.bytes,
-        applied: answer.applied,
-        trimmed: answer.trimmed,
-        snapshot_bytes: answer.snapshot_bytes,
-    };
-    let names = Names::ask(global).await;
-    global.output.print(&description, |d| {
-        d.log.describe(
-            &names,
-            [
-                ("first entry", d.first.to_string()),
-                ("last entry", d.last.to_string()),
-                ("last id", or_dash(d.last_id.clone())),
-                ("trimmed through", or_dash((d.trimmed > 0).then(|| d.trimmed.to_string()))),
-                ("snapshot bytes", or_dash(d.snapshot_bytes.map(|bytes| bytes.to_string()))),
-                ("bytes", d.bytes.to_string()),
-                ("applied", d.applied.to_string()),
-            ],
-        )
-    })
 }
 
 async fn append(
@@ -302,12 +363,21 @@ async fn append(
         }
         attempt
     };
-    let answer = ask(global, Retry::Always, async |client| client.append_log(attempt()).await)
-        .await
-        .with_context(|| {
-            let since = since.map(|since| format!(" --since {since}")).unwrap_or_default();
-            format!("entry {id} may not have been appended; retry safely with --id {id}{since}")
-        })?;
+    // An attempt counts from its start, because a timeout drops it.
+    let undecided = Cell::new(0);
+    let answer = ask(global, Retry::Always, async |client| {
+        undecided.set(undecided.get() + 1);
+        let result = client.append_log(attempt()).await;
+        undecided.set(undecided.get() - u32::from(result.as_ref().is_err_and(|it| !may_have_appended(it))));
+        result
+    });
+    let answer = answer.await.with_context(|| {
+        if undecided.get() == 0 {
+            return format!("entry {id} was not appended by this command");
+        }
+        let since = since.map(|since| format!(" --since {since}")).unwrap_or_default();
+        format!("entry {id} may have been appended; retry safely with --id {id}{since}")
+    })?;
     let appended = Appended { id: id_text(&answer.id), index: answer.index, repeated: answer.repeated };
     global.output.print(&appended, |a| {
         let repeated = if a.repeated { " (already appended)" } else { "" };
@@ -320,9 +390,11 @@ async fn read(name: String, mut from: u64, global: &Global) -> anyhow::Result<()
     let mut all = Entries::default();
     loop {
         let request = ReadLogRequest { name: name.clone(), from, entries_max: 0 };
-        let page = ask(global, Retry::Always, async |client| match client.read_log(request.clone()).await {
-            Err(status) if status.code() == Code::OutOfRange => Ok(Response::new(None)),
-            page => Ok(page?.map(Some)),
+        let page = ask(global, Retry::Always, async |client| {
+            match trim::within_limits(async || client.read_log(request.clone()).await).await {
+                Err(status) if status.code() == Code::OutOfRange => Ok(Response::new(None)),
+                page => Ok(page?.map(Some)),
+            }
         });
         let Some(page) = page.await? else {
             let snapshot = trim::skip_trimmed(&name, &mut from, global).await?.map(EntryRow::from);
@@ -406,24 +478,24 @@ async fn tail(name: String, mut from: Option<u64>, global: &Global) -> anyhow::R
     .await
 }
 
-async fn delete(name: String, id: TypedId, global: &Global) -> anyhow::Result<()> {
-    let id = match id.certain() {
-        Some(id) => id,
-        None => {
-            let request = DescribeLogRequest { name: name.clone() };
-            let described =
-                ask(global, Retry::Always, async |client| client.describe_log(request.clone()).await).await;
-            id.given(described.ok().and_then(|described| Some(described.log?.id)))
-        }
-    };
-    let request = DeleteLogRequest { name: name.clone(), id };
-    ask(global, Retry::IfNotConnected, async |client| client.delete_log(request.clone()).await).await?;
-    print_deleted(name, global)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_attempt_without_a_verdict_may_have_appended() {
+        let fenced = outcome::mark(Status::unavailable("fenced"), outcome::NOT_EXECUTED);
+        for status in
+            [fenced, Status::not_found(""), Status::failed_precondition(""), Status::resource_exhausted("")]
+        {
+            assert!(!may_have_appended(&status), "{status}");
+        }
+        for status in
+            [Status::unavailable("timed out"), Status::out_of_range("forgotten"), Status::internal("")]
+        {
+            assert!(may_have_appended(&status), "{status}");
+        }
+    }
 
     #[test]
     fn ids_have_32_digits_and_one_entry_has_one_line() {

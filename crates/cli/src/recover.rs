@@ -189,8 +189,13 @@ fn text(plan: &PlanSummary, is_online: bool) -> String {
         lines.push(table(&["group", "fate", "from", "term>", "last>", "uncertain>", "may be lost"], rows));
         lines.push(String::new());
     }
-    let lossy = plan.groups.iter().find(|it| it.fate == GroupFate::Forced && it.may_lose && it.kind == "kv");
-    lines.extend(lossy.map(|keyspace| match keyspace.raise_by {
+    let lossy =
+        |kind| plan.groups.iter().find(|it| it.fate == GroupFate::Forced && it.may_lose && it.kind == kind);
+    lines.extend(lossy("log").map(|log| match log.raise_by {
+        0 => "The cluster version is below 0.5, so logs reuse the indexes of lost entries: restart their readers from 0.".to_owned(),
+        by => format!("Logs that may lose entries skip {by} indexes, so a reader that has seen a lost entry gets an error."),
+    }));
+    lines.extend(lossy("kv").map(|keyspace| match keyspace.raise_by {
         0 => "The cluster version is below 0.4, so keyspaces reuse the revisions of lost writes: restart their clients.".to_owned(),
         by => format!("Keyspaces that may lose writes skip {by} revisions and compact, so their watchers list again."),
     }));

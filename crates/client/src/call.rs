@@ -6,7 +6,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_proto::metadata::{ENTRY_ID, KEYSPACE, OUTCOME, RETRY_AFTER};
+use pontoon_proto::metadata::{CAUSE, ENTRY_ID, KEYSPACE, OUTCOME, RETRY_AFTER};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
@@ -176,7 +176,10 @@ impl Caller {
             tracing::debug!(%trace, attempts, code = ?status.code(), "a call has failed: {}", status.message());
             let status = trace.mark(status);
             let asked = retry_after(&status);
-            match classify(&status) {
+            // A full log stays full until it is trimmed.
+            let is_full =
+                kind == Kind::Deduplicated && status.metadata().get(CAUSE).is_some_and(|it| it == "quota");
+            match if is_full { Verdict::Refused } else { classify(&status) } {
                 Verdict::Refused if unknown.is_none() => return Err(CallError::Refused(Box::new(status))),
                 // This attempt was rejected, but an earlier one has an unknown outcome and may be the cause:
                 // for example, it may have created the keyspace that now "already exists". So the call's

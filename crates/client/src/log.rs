@@ -9,8 +9,9 @@ use pontoon_proto::metadata::SINCE;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::{
-    AppendLogRequest, AppendLogResponse, CreateLogRequest, DescribeLogRequest, DescribeLogResponse, LogEntry,
-    ReadLogRequest, ReadLogSnapshotRequest, TrimLogRequest, TrimLogResponse,
+    AppendLogRequest, AppendLogResponse, CreateLogRequest, DescribeLogRequest, DescribeLogResponse,
+    KeyspaceLimits, LogEntry, NewKeyspace, ReadLogRequest, ReadLogSnapshotRequest, TrimLogRequest,
+    TrimLogResponse,
 };
 use tonic::{Code, Request, Response, Status};
 
@@ -83,6 +84,17 @@ impl Log {
             .map(drop)
     }
 
+    /// Like [`Log::create`], with a quota, rate limits or a class.
+    ///
+    /// # Errors
+    /// As [`Log::create`]. A limit that concerns only keyspaces is an `InvalidArgument`.
+    pub async fn create_limited(&self, replicas: u32, limits: KeyspaceLimits) -> Result<(), CallError> {
+        let send = |channel, request| async move { LogsClient::new(channel).define_log(request).await };
+        let definition =
+            NewKeyspace { name: self.name.clone(), replicas, limits: Some(limits), ..Default::default() };
+        self.caller.call(Kind::Write, definition, send).await.map(drop)
+    }
+
     /// Returns the log's replicas, indexes and size.
     ///
     /// # Errors
@@ -102,8 +114,8 @@ impl Log {
     /// 65,536 later entries are trimmed.
     ///
     /// # Errors
-    /// [`CallError`]; refused with `FailedPrecondition` if the prerequisite does not hold, and with `AlreadyExists` if the
-    /// id has other data.
+    /// [`CallError`]; refused with `FailedPrecondition` if the prerequisite does not hold, with `AlreadyExists` if the
+    /// id has other data, and with `ResourceExhausted` if the log is at its quota. A rate limit delays the call.
     pub async fn append(
         &self,
         id: u128,
@@ -131,7 +143,8 @@ impl Log {
     /// Reads about 1 MiB of entries from the index `from`, or the snapshot if they are trimmed. The read is linearizable.
     ///
     /// # Errors
-    /// [`CallError`]; refused with `OutOfRange` if the entries were trimmed without a snapshot.
+    /// [`CallError`]; refused with `OutOfRange` if the entries were trimmed without a snapshot, and with
+    /// `FailedPrecondition` if the entry before `from` may be lost. [`Log::describe`] then lists the lost indexes.
     pub async fn read(&self, from: u64) -> Result<LogPage, CallError> {
         let send = |channel, request| async move { AdminClient::new(channel).read_log(request).await };
         let request = ReadLogRequest { name: self.name.clone(), from, entries_max: 0 };

@@ -46,5 +46,5 @@ pub use listener::tunnels::Tunnels;
 pub use telemetry::latency::{Effect, Method, RequestTimes};
 pub use telemetry::recent;
 pub use telemetry::traces::Traces;
-pub use tenancy::FairQueue;
+pub use tenancy::{FairQueue, TenantCall, TenantWork};
 pub use tls::{StoreDialer, Tls, TlsConfig, TlsFiles};

@@ -1,9 +1,10 @@
-//! Fair queueing among the keyspaces of a store. [`pontoon_flow::fair`] decides; this module runs it.
+//! Fair queueing among the keyspaces and logs of a store. [`pontoon_flow::fair`] decides; this module runs it.
 //!
 //! A request enters the queue after its message has arrived completely, so a slow upload holds no window capacity.
 //!
 //! | file | job |
 //! |---|---|
+//! | `tenancy/admitter.rs` | admits the calls to logs, for their service |
 //! | `tenancy/cost.rs` | which calls are queued; their kind and cost |
 //! | `tenancy/queue.rs` | the lock, clock and wake-ups around the scheduler; permits |
 //! | `tenancy/waits.rs` | statistics of the time spent queueing |
@@ -11,6 +12,7 @@
 //! | `tenancy/distributed_limits.rs` | divides a cluster-wide rate limit among the stores |
 //! | `tenancy/work_class.rs` | reads a request's work class: regular or elastic |
 
+mod admitter;
 mod cost;
 pub(crate) mod distributed_limits;
 mod queue;
@@ -18,6 +20,8 @@ pub(crate) mod rate_limits;
 mod waits;
 pub(crate) mod work_class;
 
+pub(crate) use admitter::Admitter;
+pub use admitter::{TenantCall, TenantWork};
 pub(crate) use cost::Call;
 pub use queue::FairQueue;
 pub(crate) use waits::Snapshot;

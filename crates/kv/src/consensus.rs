@@ -241,7 +241,8 @@ pub trait LeasesElsewhere: Send + Sync + 'static {
 
 /// Converts an error to the gRPC status that etcd's clients expect. They decide on retries by its message;
 /// Pontoon's clients use its gRPC metadata.
-pub(crate) fn propose_status(e: &ProposeError) -> Status {
+#[must_use]
+pub fn propose_status(e: &ProposeError) -> Status {
     let status = match e {
         ProposeError::Overloaded { .. } => outcome::too_many_requests(),
         ProposeError::NoSpace { .. } => {

@@ -100,13 +100,16 @@ pub mod repair {
 /// Items for Pontoon's own crates. They are not offered to users, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    /// Trimming of replicated logs, and the format of their backups.
+    /// The commands of replicated logs, and the format of their backups.
     pub mod log {
-        pub use crate::archive::log::{LogExport, LogRecord, LogRecordKind, TRIMMED_LOG_MAGIC};
+        pub use crate::archive::log::{
+            CONTROLLED_LOG_MAGIC, LogExport, LogRecord, LogRecordKind, has_log_magic,
+        };
         pub use crate::log::internal::*;
     }
 
     pub use crate::command::{RECOVERY_RAISE, recovery_raise};
+    pub use crate::consensus::propose_status;
     pub use crate::error::texts::etcd_error;
     pub use crate::ownership::{Departure, Loader, Ownership, Stage, is_consistent};
     pub use crate::services::resumable::{KeptKeys, POSITION_REPORT_ID, Resumable};
@@ -136,7 +139,7 @@ pub use mvcc::author::ClientIdentity;
 pub use mvcc::compare::StateHash;
 pub use mvcc::frames::{MAGIC as SNAPSHOT_MAGIC, saved_revision};
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
-pub use mvcc::state::{Keyspace, KvHash, Limited, QuotaPermit, ReadFailure};
+pub use mvcc::state::{Keyspace, KvHash, LimitState, Limited, QuotaPermit, ReadFailure, Tenant};
 pub use pontoon_btree::DiskUsage;
 #[doc(inline)]
 pub use pontoon_platform::internal::sharing::pool::PoolUsage;

@@ -9,6 +9,7 @@ use pontoon_node::state_machine::{Committed, StateMachine};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 use proptest::prelude::*;
 
+mod control;
 mod trim;
 
 const GROUP: GroupId = GroupId(3);

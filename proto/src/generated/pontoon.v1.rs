@@ -1865,6 +1865,9 @@ pub struct Keyspace {
     /// The names of its shards, sorted. Since 0.4.0.
     #[prost(string, repeated, tag = "33")]
     pub shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether it is a log. Only calls that accept the name of a log return one. Since 0.5.0.
+    #[prost(bool, tag = "260")]
+    pub is_log: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateKeyspaceRequest {
@@ -1967,6 +1970,9 @@ pub struct Log {
     /// The current term; 0 if no replica has reported one.
     #[prost(uint64, tag = "6")]
     pub term: u64,
+    /// Absent if all settings are the defaults. Since 0.5.0.
+    #[prost(message, optional, tag = "260")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateLogRequest {
@@ -1997,7 +2003,7 @@ pub struct DescribeLogRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DescribeLogResponse {
     /// Its identity and its replicas.
     #[prost(message, optional, tag = "1")]
@@ -2023,6 +2029,28 @@ pub struct DescribeLogResponse {
     /// The size of the log's snapshot; absent if it has none. Since 0.4.0.
     #[prost(uint64, optional, tag = "8")]
     pub snapshot_bytes: ::core::option::Option<u64>,
+    /// Whether the log rejects clients because a restore into it is unfinished. Since 0.5.0.
+    #[prost(bool, tag = "260")]
+    pub incoming: bool,
+    /// Whether the log rejects clients because a standby has taken it over. Since 0.5.0.
+    #[prost(bool, tag = "261")]
+    pub fenced: bool,
+    /// The indexes at which entries may have been lost, in ascending order. Since 0.5.0.
+    #[prost(message, repeated, tag = "262")]
+    pub lost: ::prost::alloc::vec::Vec<LostIndexes>,
+    /// The quota that applies at the responding store; 0 if there is none. Since 0.5.0.
+    #[prost(uint64, tag = "263")]
+    pub quota_bytes: u64,
+}
+/// Indexes that a log has skipped after a restore, a forced promotion or a recovery, because lost entries may have had them.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostIndexes {
+    /// The index of the last entry before the loss; 0 if there was none.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// The last skipped index.
+    #[prost(uint64, tag = "2")]
+    pub through: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteLogRequest {
@@ -3476,6 +3504,8 @@ pub mod admin_client {
         /// metadata `pontoon-last-eid` has the last entry's id, as 32 hex digits); ALREADY_EXISTS if the id
         /// belongs to a different entry. Both errors are definite: nothing was appended. OUT_OF_RANGE if the
         /// request has the metadata `pontoon-since`, and the log may have forgotten an earlier attempt.
+        /// RESOURCE_EXHAUSTED if the log is over its quota or a rate limit. Any other error has the metadata
+        /// `pontoon-outcome: not-executed` if the store knows that this attempt appended nothing.
         pub async fn append_log(
             &mut self,
             request: impl tonic::IntoRequest<super::AppendLogRequest>,
@@ -3486,7 +3516,8 @@ pub mod admin_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/AppendLog").await
         }
         /// Reads one page of a log. The read is linearizable. OUT_OF_RANGE if an entry at or after `from` is
-        /// trimmed; continue with `Logs.ReadLogSnapshot`. TailLog has the same error, also within its stream.
+        /// trimmed; continue with `Logs.ReadLogSnapshot`. FAILED_PRECONDITION if `from` follows an entry that
+        /// may be lost. TailLog has the same errors, also within its stream.
         pub async fn read_log(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadLogRequest>,
@@ -3756,6 +3787,8 @@ pub mod admin_server {
         /// metadata `pontoon-last-eid` has the last entry's id, as 32 hex digits); ALREADY_EXISTS if the id
         /// belongs to a different entry. Both errors are definite: nothing was appended. OUT_OF_RANGE if the
         /// request has the metadata `pontoon-since`, and the log may have forgotten an earlier attempt.
+        /// RESOURCE_EXHAUSTED if the log is over its quota or a rate limit. Any other error has the metadata
+        /// `pontoon-outcome: not-executed` if the store knows that this attempt appended nothing.
         async fn append_log(
             &self,
             request: tonic::Request<super::AppendLogRequest>,
@@ -3764,7 +3797,8 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Reads one page of a log. The read is linearizable. OUT_OF_RANGE if an entry at or after `from` is
-        /// trimmed; continue with `Logs.ReadLogSnapshot`. TailLog has the same error, also within its stream.
+        /// trimmed; continue with `Logs.ReadLogSnapshot`. FAILED_PRECONDITION if `from` follows an entry that
+        /// may be lost. TailLog has the same errors, also within its stream.
         async fn read_log(
             &self,
             request: tonic::Request<super::ReadLogRequest>,
@@ -7853,7 +7887,7 @@ pub struct SaveLogResponse {
     /// The log's id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The index of the copy's last append or trim.
+    /// The index of the copy's last change.
     #[prost(uint64, tag = "2")]
     pub position: u64,
     /// The index at which its last trim was committed; 0 if there was none.
@@ -7862,6 +7896,9 @@ pub struct SaveLogResponse {
     /// The next bytes of the copy.
     #[prost(bytes = "bytes", tag = "4")]
     pub data: ::prost::bytes::Bytes,
+    /// The id of the fence that had stopped the log, if a standby has taken it over. Since 0.5.0.
+    #[prost(uint64, optional, tag = "260")]
+    pub fence: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreTrimmedLogRequest {
@@ -7874,6 +7911,62 @@ pub struct RestoreTrimmedLogRequest {
     /// Up to 16,384 records, oldest first. Each is an id of 16 bytes and the XXH3-64 hash of the entry's data, big-endian.
     #[prost(bytes = "bytes", tag = "3")]
     pub ids: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadLogRequest {
+    /// The log's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its id, which must match the log that has the name; 0 matches any.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// The id of the copy, other than 0. It keeps the records of different copies from being mixed.
+    #[prost(fixed64, tag = "3")]
+    pub source: u64,
+    /// The number of requests with `records` that precede this one.
+    #[prost(uint64, tag = "4")]
+    pub requests: u64,
+    /// Without a step, the call only returns the log's state.
+    #[prost(oneof = "load_log_request::Step", tags = "5, 6, 7, 8")]
+    pub step: ::core::option::Option<load_log_request::Step>,
+}
+/// Nested message and enum types in `LoadLogRequest`.
+pub mod load_log_request {
+    /// Without a step, the call only returns the log's state.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        /// Begins the load of a log that never had an entry. The value is the index of the copy's last change.
+        #[prost(uint64, tag = "5")]
+        Begin(u64),
+        /// The next records in the format of backups, at most 2 MiB: the trim with its ids and its snapshot, then the entries, and
+        /// then the lost indexes.
+        #[prost(bytes, tag = "6")]
+        Records(::prost::bytes::Bytes),
+        /// Lets the log serve clients. The value is the number of indexes to skip, because lost entries may have had them.
+        #[prost(uint64, tag = "7")]
+        Open(u64),
+        /// Makes sure that the log is never opened, so that it can be deleted.
+        #[prost(bool, tag = "8")]
+        GiveUp(bool),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadLogResponse {
+    /// The log's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The id of the copy that is or was loaded; 0 if no load has begun.
+    #[prost(fixed64, tag = "2")]
+    pub source: u64,
+    /// The number of requests with `records` that were applied; absent unless a load has begun and is not opened.
+    #[prost(uint64, optional, tag = "3")]
+    pub requests: ::core::option::Option<u64>,
+    /// Whether the load was given up.
+    #[prost(bool, tag = "4")]
+    pub given_up: bool,
+    /// The index of the last entry, even if it is trimmed; 0 when there is none.
+    #[prost(uint64, tag = "5")]
+    pub last: u64,
 }
 /// Generated client implementations.
 pub mod logs_client {
@@ -8027,8 +8120,8 @@ pub mod logs_client {
             req.extensions_mut().insert(GrpcMethod::new("pontoon.v1.Logs", "SaveLog"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Gives a log that is being restored the ids of its trimmed entries. Does nothing if the log knows the last of them.
-        /// FAILED_PRECONDITION if the log has entries, or if the prerequisite does not hold.
+        /// Gives a log the ids of its trimmed entries, for `pontoon restore` of release 0.4. Does nothing if the log knows the last
+        /// of them. FAILED_PRECONDITION if the log has entries, or if the prerequisite does not hold.
         pub async fn restore_trimmed_log(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreTrimmedLogRequest>,
@@ -8037,6 +8130,65 @@ pub mod logs_client {
             tonic::Status,
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Logs/RestoreTrimmedLog").await
+        }
+        /// Makes one step of loading a copy into a log, which keeps the copy's indexes. Safe to repeat. FAILED_PRECONDITION if the
+        /// cluster version is below 0.5, or if the log's state does not allow the step. Since 0.5.0.
+        pub async fn load_log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoadLogRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LoadLogResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Logs/LoadLog").await
+        }
+        /// Like `Keyspaces.CreateKeyspace`, for a log. A log's definition has a replica count, a leader zone, a quota, rate limits
+        /// and a class; any other setting is INVALID_ARGUMENT. `Keyspaces.UpdateKeyspace` changes it. Since 0.5.0.
+        pub async fn define_log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NewKeyspace>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyspaceDescription>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Logs/DefineLog").await
+        }
+        /// Lists the definitions of all logs, sorted by name. Since 0.5.0.
+        pub async fn list_log_definitions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLogsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeManyResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Logs/ListLogDefinitions").await
+        }
+        /// Like `Keyspaces.Retire`, for a log. Since 0.5.0.
+        pub async fn retire_log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RetireRequest>,
+        ) -> std::result::Result<tonic::Response<super::RetireResponse>, tonic::Status> {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Logs/RetireLog").await
+        }
+        /// Like `Keyspaces.Undelete`, for a log. Since 0.5.0.
+        pub async fn undelete_log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UndeleteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UndeleteResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Logs/UndeleteLog").await
+        }
+        /// Like `Keyspaces.ListRetired`, for logs. Since 0.5.0.
+        pub async fn list_retired_logs(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRetiredRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRetiredResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Logs/ListRetiredLogs").await
         }
     }
 }
@@ -8086,12 +8238,56 @@ pub mod logs_server {
             &self,
             request: tonic::Request<super::SaveLogRequest>,
         ) -> std::result::Result<tonic::Response<Self::SaveLogStream>, tonic::Status>;
-        /// Gives a log that is being restored the ids of its trimmed entries. Does nothing if the log knows the last of them.
-        /// FAILED_PRECONDITION if the log has entries, or if the prerequisite does not hold.
+        /// Gives a log the ids of its trimmed entries, for `pontoon restore` of release 0.4. Does nothing if the log knows the last
+        /// of them. FAILED_PRECONDITION if the log has entries, or if the prerequisite does not hold.
         async fn restore_trimmed_log(
             &self,
             request: tonic::Request<super::RestoreTrimmedLogRequest>,
         ) -> std::result::Result<tonic::Response<super::TrimLogResponse>, tonic::Status>;
+        /// Makes one step of loading a copy into a log, which keeps the copy's indexes. Safe to repeat. FAILED_PRECONDITION if the
+        /// cluster version is below 0.5, or if the log's state does not allow the step. Since 0.5.0.
+        async fn load_log(
+            &self,
+            request: tonic::Request<super::LoadLogRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoadLogResponse>, tonic::Status>;
+        /// Like `Keyspaces.CreateKeyspace`, for a log. A log's definition has a replica count, a leader zone, a quota, rate limits
+        /// and a class; any other setting is INVALID_ARGUMENT. `Keyspaces.UpdateKeyspace` changes it. Since 0.5.0.
+        async fn define_log(
+            &self,
+            request: tonic::Request<super::NewKeyspace>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyspaceDescription>,
+            tonic::Status,
+        >;
+        /// Lists the definitions of all logs, sorted by name. Since 0.5.0.
+        async fn list_log_definitions(
+            &self,
+            request: tonic::Request<super::ListLogsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeManyResponse>,
+            tonic::Status,
+        >;
+        /// Like `Keyspaces.Retire`, for a log. Since 0.5.0.
+        async fn retire_log(
+            &self,
+            request: tonic::Request<super::RetireRequest>,
+        ) -> std::result::Result<tonic::Response<super::RetireResponse>, tonic::Status>;
+        /// Like `Keyspaces.Undelete`, for a log. Since 0.5.0.
+        async fn undelete_log(
+            &self,
+            request: tonic::Request<super::UndeleteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UndeleteResponse>,
+            tonic::Status,
+        >;
+        /// Like `Keyspaces.ListRetired`, for logs. Since 0.5.0.
+        async fn list_retired_logs(
+            &self,
+            request: tonic::Request<super::ListRetiredRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRetiredResponse>,
+            tonic::Status,
+        >;
     }
     /// Every store serves it on its client listeners, like `Admin`, which has the other calls for logs. Since 0.4.0.
     #[derive(Debug)]
@@ -8285,6 +8481,78 @@ pub mod logs_server {
                     let inner = self.inner.clone();
                     crate::unary::answer(limits, req, move |request| async move {
                         <T as Logs>::restore_trimmed_log(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Logs/LoadLog" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Logs>::load_log(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Logs/DefineLog" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Logs>::define_log(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Logs/ListLogDefinitions" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Logs>::list_log_definitions(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Logs/RetireLog" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Logs>::retire_log(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Logs/UndeleteLog" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Logs>::undelete_log(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Logs/ListRetiredLogs" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Logs>::list_retired_logs(&inner, request).await
                     })
                 }
                 _ => {

@@ -1,4 +1,4 @@
-//! Creates a keyspace from its definition, and changes the definition. Every create and change call ends here.
+//! Creates a keyspace or a log from its definition, and changes the definition. Every create and change call ends here.
 //!
 //! A definition takes several registry commands. They are first applied to a copy of the registry, so that an invalid
 //! definition changes nothing.
@@ -15,7 +15,8 @@ use pontoon_proto::v1 as api;
 use tonic::{Extensions, Status};
 
 use crate::AdminService;
-use crate::groups::REPLICAS_DEFAULT;
+use crate::groups::{REPLICAS_DEFAULT, noun};
+use crate::logs::check_log_change;
 
 /// The checks that a creation skips, for a definition that comes from another cluster.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,18 +48,35 @@ fn update_result(change: &Change, reply: MetaReply) -> Result<(), Status> {
 impl AdminService {
     /// Creates a keyspace, and waits until it accepts writes.
     pub(crate) async fn create(&self, definition: api::NewKeyspace) -> Result<GroupRecord, Status> {
+        self.create_group(GroupKind::Kv, definition, Leniency::default()).await
+    }
+
+    /// Creates a keyspace or a log, and waits until it accepts writes.
+    pub(crate) async fn create_group(
+        &self,
+        kind: GroupKind,
+        definition: api::NewKeyspace,
+        leniency: Leniency,
+    ) -> Result<GroupRecord, Status> {
         let definition = stored_definition(definition);
+        if kind == GroupKind::Log {
+            let api::NewKeyspace { limits, closed, settings, certificates, .. } = definition.clone();
+            let closed = (closed || !certificates.is_empty()).then_some(true);
+            let change = KeyspaceChange { settings: settings.map(initial_settings), limits, closed };
+            check_log_change(&change).map_err(Status::invalid_argument)?;
+        }
         if definition.settings.is_some() || Tenants(&self.registry()).check_creation(&definition).is_err() {
             self.catch_up().await;
         }
-        let reply = self.register(&definition, Leniency::default()).await?;
+        let reply = self.register(kind, &definition, leniency).await?;
         self.created(&definition.name, reply).await
     }
 
-    /// Adds a keyspace to the registry. `definition` is in its stored form, and all stores support it. The reply has the
+    /// Adds a group to the registry. `definition` is in its stored form, and all stores support it. The reply has the
     /// group's id if the keyspace exists afterwards, even if a part of its definition was refused.
     pub(crate) async fn register(
         &self,
+        kind: GroupKind,
         definition: &api::NewKeyspace,
         leniency: Leniency,
     ) -> Result<MetaReply, Status> {
@@ -67,10 +85,11 @@ impl AdminService {
             return Ok(refused(error));
         }
         if self.engine.is_taken_over() {
-            return Ok(refused(
-                "a standby has taken this cluster over, so it would not serve the keyspace; run the command against that \
+            return Ok(refused(format!(
+                "a standby has taken this cluster over, so it would not serve the {}; run the command against that \
                  standby, or end an unfinished promotion there with `pontoon standby cancel`",
-            ));
+                noun(kind)
+            )));
         }
         if let Err(error) = Tenants(&self.registry()).check_creation(definition) {
             return Ok(refused(error));
@@ -90,7 +109,7 @@ impl AdminService {
             wanted @ 1.. if leniency.replicas => (0, wanted),
             exact => (exact, REPLICAS_DEFAULT),
         };
-        let create = CreateGroup { name: name.clone(), kind: GroupKind::Kv as i32, replicas, wished };
+        let create = CreateGroup { name: name.clone(), kind: kind as i32, replicas, wished };
         let create = match *limits {
             _ if *closed => Change::CreateClosedGroup(create),
             Some(limits) => Change::CreateGroupWithin(CreateGroupWithin { create, limits }),
@@ -132,16 +151,19 @@ impl AdminService {
         })
     }
 
-    /// Changes the definition of a keyspace that is visible to the caller. `change` gets its current record.
+    /// Changes the definition of a keyspace or a log that is visible to the caller. `change` gets its current record.
     pub(crate) async fn update(
         &self,
         caller: &Extensions,
         name: &str,
         change: impl FnOnce(&GroupRecord) -> Result<KeyspaceChange, String>,
     ) -> Result<GroupRecord, Status> {
-        let record = self.group_of(caller, GroupKind::Kv, name).await?;
-        let KeyspaceChange { settings, limits, closed } =
-            change(&record).map_err(Status::invalid_argument)?;
+        let record = self.keyspace_or_log(caller, name).await?;
+        let change = change(&record).map_err(Status::invalid_argument)?;
+        if record.kind() == GroupKind::Log {
+            check_log_change(&change).map_err(Status::invalid_argument)?;
+        }
+        let KeyspaceChange { settings, limits, closed } = change;
         limits.as_ref().map_or(Ok(()), check_limits).map_err(Status::invalid_argument)?;
         if let Some(parent) = settings.as_ref().and_then(|settings| settings.shard_of.as_ref()) {
             self.check_shard_of(name, parent)?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use pontoon_gateway::Relay;
 use pontoon_node::internal::store_health;
+use pontoon_proto::metadata::FENCED;
 use pontoon_proto::v1::{TailLogRequest, TailLogResponse};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::time::{Instant, sleep};
@@ -23,7 +24,8 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns whether another attempt may succeed. A status with a source comes from a broken connection, not from a store.
 fn is_transient(status: &Status) -> bool {
-    status.code() == Code::Unavailable || status.source().is_some()
+    (status.code() == Code::Unavailable && !status.metadata().contains_key(FENCED))
+        || status.source().is_some()
 }
 
 struct ResumedTail {

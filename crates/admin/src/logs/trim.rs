@@ -1,25 +1,27 @@
-//! `pontoon.v1.Logs`: trimming of logs, and their snapshots.
+//! The service `pontoon.v1.Logs`, and its calls that trim logs and read their snapshots.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use pontoon_gateway::{TenantCall, TenantWork};
 use pontoon_kv::internal::log::{
     LogExport, PinnedLog, Remember, SNAPSHOT_BYTES_MAX, Trim, TrimOutcome, TrimReply, pin,
 };
-use pontoon_kv::log::{ENTRY_BYTES_MAX, LogState};
+use pontoon_kv::log::{AppendRefused, ENTRY_BYTES_MAX, LogState};
 use pontoon_kv::outcome;
-use pontoon_node::ProposeError;
-use pontoon_node::meta::ClusterVersion;
+use pontoon_node::meta::{ClusterVersion, GroupKind};
+use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::logs_server::Logs;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::{LogLocation, blocking, id_bytes, not_proposed, not_read};
+use super::{LogLocation, blocking, id_bytes, not_read, refused};
 use crate::AdminService;
+use crate::keyspaces::definition::Leniency;
 
 fn check(request: &api::TrimLogRequest) -> Result<(), Status> {
     let is_chunked = request.more || request.offset > 0;
@@ -65,6 +67,12 @@ fn response(reply: TrimReply, through: u64) -> Result<api::TrimLogResponse, Stat
         TrimOutcome::Occupied => Status::failed_precondition(
             "the log exists already, and its entries differ from the saved ones; delete it to restore it",
         ),
+        TrimOutcome::NotServed => refused(AppendRefused::Fenced),
+        TrimOutcome::Lost => Status::failed_precondition(format!(
+            "the log has no entry {through}: it may be lost, because the log was restored, promoted by force or recovered; \
+             `pontoon log describe` shows the lost indexes"
+        )),
+        TrimOutcome::Invalid => Status::invalid_argument("the request is malformed"),
     })
 }
 
@@ -80,23 +88,73 @@ impl AdminService {
         command: Bytes,
         through: u64,
     ) -> Result<Response<api::TrimLogResponse>, Status> {
-        let reply = self.node.propose(log.group(), command).await.map_err(|error| match error {
-            ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => not_proposed(&error),
-            _ => Status::unavailable(format!("{error}; the trim is safe to repeat")),
-        })?;
+        self.check_log_writable(log).await?;
+        let reply = self.propose_to_log(log, command).await?;
         let reply = TrimReply::decode(reply).map_err(|error| outcome::internal(error.to_string()))?;
         response(reply, through).map(Response::new)
     }
 
-    /// Returns a view of the log with everything that was acknowledged before the call.
-    async fn pin_current(&self, log: Arc<LogState>) -> Result<PinnedLog, Status> {
+    /// Returns a view of the log with everything that was acknowledged before the call. The log may be fenced.
+    async fn pin_for_backup(&self, log: Arc<LogState>) -> Result<PinnedLog, Status> {
         self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
+        if self.log_ownership(&log).is_incoming() {
+            return Err(refused(AppendRefused::Incoming));
+        }
         blocking(move || pin(&log)).await
     }
 }
 
 #[tonic::async_trait]
 impl Logs for AdminService {
+    async fn define_log(
+        &self,
+        request: Request<api::NewKeyspace>,
+    ) -> Result<Response<api::KeyspaceDescription>, Status> {
+        let leniency =
+            Leniency { replicas: request.metadata().contains_key(ALLOW_FEWER_STORES), settings: false };
+        let record = self.create_group(GroupKind::Log, request.into_inner(), leniency).await?;
+        Ok(Response::new(self.description(&record).await))
+    }
+
+    async fn list_log_definitions(
+        &self,
+        request: Request<api::ListLogsRequest>,
+    ) -> Result<Response<api::DescribeManyResponse>, Status> {
+        let records = self.groups_of(request.extensions(), GroupKind::Log).await;
+        let described = self.keyspaces(&records).await.into_iter().zip(&records).map(|(log, record)| {
+            api::KeyspaceDescription { keyspace: Some(log), limits: record.limits, certificates: Vec::new() }
+        });
+        Ok(Response::new(api::DescribeManyResponse { keyspaces: described.collect(), missing: Vec::new() }))
+    }
+
+    async fn retire_log(
+        &self,
+        request: Request<api::RetireRequest>,
+    ) -> Result<Response<api::RetireResponse>, Status> {
+        self.retire_group(GroupKind::Log, request).await
+    }
+
+    async fn undelete_log(
+        &self,
+        request: Request<api::UndeleteRequest>,
+    ) -> Result<Response<api::UndeleteResponse>, Status> {
+        self.undelete_group(GroupKind::Log, request).await
+    }
+
+    async fn list_retired_logs(
+        &self,
+        _: Request<api::ListRetiredRequest>,
+    ) -> Result<Response<api::ListRetiredResponse>, Status> {
+        Ok(Response::new(self.list_retired_groups(GroupKind::Log).await))
+    }
+
+    async fn load_log(
+        &self,
+        request: Request<api::LoadLogRequest>,
+    ) -> Result<Response<api::LoadLogResponse>, Status> {
+        self.log_loaded(request).await
+    }
+
     async fn trim_log(
         &self,
         mut request: Request<api::TrimLogRequest>,
@@ -107,8 +165,11 @@ impl Logs for AdminService {
         check(request.get_ref())?;
         match location {
             LogLocation::Here(log) => {
-                self.propose_trim(&log, Trim { through, snapshot, upload, offset, more }.command(), through)
-                    .await
+                let work = TenantWork::Write(snapshot.as_ref().map_or(0, Bytes::len));
+                let mut call = TenantCall::admit(&request, &log, work).await?;
+                let trim = Trim { through, snapshot, upload, offset, more };
+                self.check_trim_quota(&name, &log, &trim).await?;
+                call.run(self.propose_trim(&log, trim.command(), through)).await
             }
             LogLocation::Elsewhere(channel) => LogsClient::new(channel).trim_log(request).await,
         }
@@ -127,7 +188,10 @@ impl Logs for AdminService {
             )
         })?;
         match location {
-            LogLocation::Here(log) => self.propose_trim(&log, command, 0).await,
+            LogLocation::Here(log) => {
+                let mut call = TenantCall::admit(&request, &log, TenantWork::Write(command.len())).await?;
+                call.run(self.propose_trim(&log, command, 0)).await
+            }
             LogLocation::Elsewhere(channel) => LogsClient::new(channel).restore_trimmed_log(request).await,
         }
     }
@@ -139,8 +203,12 @@ impl Logs for AdminService {
         mut request: Request<api::ReadLogSnapshotRequest>,
     ) -> Result<Response<Self::ReadLogSnapshotStream>, Status> {
         let name = request.get_ref().name.clone();
-        let log = match self.locate_log(&name, &mut request).await? {
-            LogLocation::Here(log) => self.pin_current(log).await?,
+        let (call, log) = match self.locate_log(&name, &mut request).await? {
+            LogLocation::Here(log) => {
+                let call = TenantCall::admit(&request, &log, TenantWork::Stream).await?;
+                self.check_log_readable(&log).await?;
+                (call, blocking(move || pin(&log)).await?)
+            }
             LogLocation::Elsewhere(channel) => {
                 return Ok(LogsClient::new(channel).read_log_snapshot(request).await?.map(|it| it.boxed()));
             }
@@ -154,7 +222,7 @@ impl Logs for AdminService {
             let response = |data| api::ReadLogSnapshotResponse { trimmed, trimmed_id, snapshot_bytes, data };
             Ok::<_, Status>(data.map(|data| (response(data), (log, number + 1))))
         });
-        Ok(Response::new(chunks.boxed()))
+        Ok(Response::new(chunks.inspect_ok(move |chunk| call.count(chunk.data.len())).boxed()))
     }
 
     type SaveLogStream = BoxStream<'static, Result<api::SaveLogResponse, Status>>;
@@ -165,16 +233,16 @@ impl Logs for AdminService {
     ) -> Result<Response<Self::SaveLogStream>, Status> {
         let name = request.get_ref().name.clone();
         let (id, log) = match self.locate_log(&name, &mut request).await? {
-            LogLocation::Here(log) => (log.group().0, self.pin_current(log).await?),
+            LogLocation::Here(log) => (log.group().0, self.pin_for_backup(log).await?),
             LogLocation::Elsewhere(channel) => {
                 return Ok(LogsClient::new(channel).save_log(request).await?.map(|it| it.boxed()));
             }
         };
-        let (position, trimmed_at) = (log.position(), log.trim().at);
+        let (position, trimmed_at, fence) = (log.position(), log.trim().at, log.control().fence());
         let chunks = stream::try_unfold(LogExport::new(&log, 0), move |mut export| async move {
             let (data, export) = blocking(move || export.read().map(|data| (data, export))).await?;
             Ok::<_, Status>(
-                data.map(|data| (api::SaveLogResponse { id, position, trimmed_at, data }, export)),
+                data.map(|data| (api::SaveLogResponse { id, position, trimmed_at, data, fence }, export)),
             )
         });
         Ok(Response::new(chunks.boxed()))

@@ -156,7 +156,7 @@ async fn stream_log(
     // group, and a one-off backup has just one.
     let trimmed_at = if first.trimmed_at == 0 { -1 } else { first.trimmed_at.cast_signed() };
     let position = (Moment { term: 0, index: first.position }, first.position.cast_signed(), trimmed_at);
-    let mut writer = CopyWriter::begin(bucket, group.id, position, 0, None).await?;
+    let mut writer = CopyWriter::begin(bucket, group.id, position, 0, first.fence).await?;
     let payload = async {
         writer.write(first.data).await?;
         while let Some(message) = next().await? {

@@ -11,6 +11,7 @@ use pontoon_kv::internal::log::{LogExport, PinnedLog, pin, position};
 use pontoon_kv::internal::{Ownership, Stage};
 use pontoon_kv::log::LogState;
 use pontoon_node::meta::{ClusterVersion, Registry};
+use pontoon_raft_core::types::GroupId;
 
 use crate::continuous::bucket_view::BucketView;
 use crate::format::envelope::Owner;
@@ -55,8 +56,56 @@ pub(crate) fn engine(error: impl std::fmt::Display) -> UploadError {
 }
 
 impl Source {
+    pub(crate) fn group(&self) -> GroupId {
+        match self {
+            Self::Keyspace(keyspace) => keyspace.group(),
+            Self::Log(log) => log.group(),
+        }
+    }
+
+    /// The ownership state, by the locally applied state.
+    pub(crate) fn ownership(&self, registry: &Registry) -> Ownership {
+        let is_announced = || registry.restore_source(self.group().0).is_some();
+        match self {
+            Self::Keyspace(keyspace) => keyspace.ownership(is_announced),
+            Self::Log(log) => log.ownership(is_announced),
+        }
+    }
+
+    /// Whether a load has begun, and is not opened.
+    pub(crate) fn is_loading(&self) -> bool {
+        match self {
+            Self::Keyspace(keyspace) => keyspace.unfinished_restore().is_some(),
+            Self::Log(log) => log.control().borrow().loading().is_some(),
+        }
+    }
+
+    /// The id of the newest fence of a standby.
+    pub(crate) fn standby_fence(&self) -> Option<u64> {
+        match self {
+            Self::Keyspace(keyspace) => keyspace.standby_fence(),
+            Self::Log(log) => log.control().borrow().fence(),
+        }
+    }
+
+    /// Returns the commands, in order, after which `wanted` is the only fence of a standby.
+    pub(crate) fn fence_commands(&self, wanted: Option<u64>) -> Vec<Bytes> {
+        match self {
+            Self::Keyspace(keyspace) => keyspace.fence_commands(wanted),
+            Self::Log(log) => log.control().borrow().fence_commands(wanted),
+        }
+    }
+
+    /// Returns the command that skips `by` revisions or indexes, unless a raise with at least this id is applied.
+    pub(crate) fn raise_command(&self, id: u64, by: u64) -> Option<Bytes> {
+        match self {
+            Self::Keyspace(keyspace) => keyspace.raise_command(id, by),
+            Self::Log(log) => log.control().borrow().raise_command(id, by),
+        }
+    }
+
     /// Returns the Raft position (term and index) that the replica has applied. A group of the kind log
-    /// reports only the index of its last append or trim, so `term`, the group's current term, is used for it.
+    /// reports only the index of its last change, so `term`, the group's current term, is used for it.
     pub(crate) fn moment(&self, term: u64) -> Moment {
         match self {
             Self::Keyspace(keyspace) => keyspace.moment(),
@@ -72,7 +121,7 @@ impl Source {
         }
     }
 
-    /// The keyspace's revision, or the index of the log's last append or trim.
+    /// The keyspace's revision, or the index of the log's last change.
     pub(crate) fn revision(&self) -> i64 {
         match self {
             Self::Keyspace(keyspace) => keyspace.revision(),
@@ -92,14 +141,14 @@ impl Source {
     pub(crate) fn is_readable(&self) -> bool {
         match self {
             Self::Keyspace(keyspace) => !keyspace.is_withheld() && keyspace.can_be_backed_up(),
-            Self::Log(log) => !log.is_withheld(),
+            Self::Log(log) => !log.is_withheld() && !self.is_loading(),
         }
     }
 
-    /// Whether the replica is an incoming keyspace that the backup leaves out. Only the copy of a move is backed up, so that the
+    /// Whether the replica is an incoming group that the backup leaves out. Only the copy of a move is backed up, so that the
     /// backup has the keyspace when its source stops serving it.
     pub(crate) fn is_left_out(&self, registry: &Registry) -> bool {
-        let Self::Keyspace(keyspace) = self else { return false };
+        let Self::Keyspace(keyspace) = self else { return self.ownership(registry).is_incoming() };
         let source = || registry.restore_source(keyspace.group().0);
         match keyspace.ownership(|| source().is_some()) {
             Ownership::Incoming(Stage::Following) => {
@@ -126,6 +175,9 @@ impl Source {
             Self::Log(log) => {
                 let log = pin(log)
                     .map_err(|error| if self.is_readable() { engine(error) } else { UploadError::Behind })?;
+                if log.control().loading().is_some() {
+                    return Err(UploadError::Behind);
+                }
                 let moment = Moment { term, index: log.position() };
                 let mark = KeyspaceMark { moment, revision: moment.index.cast_signed(), others: None };
                 (State::Log(log), mark, None)
@@ -183,11 +235,11 @@ impl PayloadReader {
 }
 
 impl Snapshot {
-    /// The keyspace's ownership state as of this snapshot.
+    /// The group's ownership state as of this snapshot.
     pub(crate) fn owner(&self) -> Owner {
         match &self.state {
             State::Keyspace(cut) => Owner { fence: cut.fence(), is_incoming: cut.ownership().is_incoming() },
-            State::Log(_) => Owner::default(),
+            State::Log(log) => Owner { fence: log.control().fence(), is_incoming: false },
         }
     }
 

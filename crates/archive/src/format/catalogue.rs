@@ -108,7 +108,7 @@ impl SavedGroup {
         self.certificates = later.certificates;
     }
 
-    /// The definition from which a restore creates the keyspace.
+    /// The definition from which a restore creates the keyspace or the log.
     #[must_use]
     pub fn definition(&self) -> NewKeyspace {
         let Self { id: _, name, is_log: _, replicas, limits, is_closed, settings, certificates } =
@@ -158,6 +158,9 @@ pub(crate) struct Extras {
     /// Whether a standby's fence stops incoming keyspaces too (`incoming.rs`).
     #[prost(bool, tag = "7")]
     pub(crate) fences_incoming: bool,
+    /// Whether a standby's fence stops logs too.
+    #[prost(bool, tag = "260")]
+    pub(crate) fences_logs: bool,
 }
 
 /// A soft-deleted keyspace.
@@ -172,7 +175,8 @@ pub(crate) struct DeletedGroup {
 impl Extras {
     pub(crate) fn new(registry: &Registry) -> Self {
         let restored = registry.groups.keys().copied().filter(|id| registry.restore_source(*id).is_some());
-        let deleted = registry.retired_groups().map(|(record, retirement)| DeletedGroup {
+        let deleted = registry.retired_groups().filter(|(record, _)| record.kind() == meta::GroupKind::Kv);
+        let deleted = deleted.map(|(record, retirement)| DeletedGroup {
             group: SavedGroup::of_record(registry, record),
             retirement,
         });
@@ -181,6 +185,7 @@ impl Extras {
             restored: restored.collect(),
             deleted: deleted.collect(),
             fences_incoming: registry.version() >= meta::ClusterVersion::V0_4,
+            fences_logs: registry.version() >= meta::ClusterVersion::V0_5,
         }
     }
 }

@@ -28,7 +28,7 @@ pub enum Kind {
 pub struct Piece {
     /// The Raft position at which the piece ends.
     pub at: Moment,
-    /// The keyspace's revision at that position, or the index of the log's last append or trim.
+    /// The keyspace's revision at that position, or the index of the log's last change.
     pub revision: i64,
     /// The revision to which the keyspace was compacted, or the index of the log's trim that the piece contains; else -1.
     pub compact_revision: i64,

@@ -43,7 +43,7 @@ use crate::snapshot::definition::{KeyspaceSpec, describe};
 
 /// An unfinished restore counts as stalled after this time without progress. A chunk of half a megabyte takes far less, even
 /// during an election.
-const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The number of attempts to claim the keyspace's name when concurrent commands interfere.
 const ATTEMPTS: usize = 3;

@@ -7,7 +7,7 @@ use bytes::{Buf as _, BytesMut};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::{Joined, LOG_MAGIC};
-use pontoon_kv::internal::log::{LogRecord, LogRecordKind, TRIMMED_LOG_MAGIC};
+use pontoon_kv::internal::log::{CONTROLLED_LOG_MAGIC, LogRecord, LogRecordKind, has_log_magic};
 use prost::Message as _;
 
 use crate::format::batch::BatchReader;
@@ -48,9 +48,7 @@ pub async fn assemble<W: Write>(
 ) -> Result<W, AssemblyError> {
     let (pieces, revision) = (&point.plan.pieces, point.plan.revision);
     if group.is_log {
-        let is_trimmed = pieces.iter().any(|(piece, _)| piece.compact_revision > 0);
-        out.write_all(if is_trimmed { TRIMMED_LOG_MAGIC } else { LOG_MAGIC })
-            .map_err(AssemblyError::Output)?;
+        out.write_all(CONTROLLED_LOG_MAGIC).map_err(AssemblyError::Output)?;
         let mut log = JoinedLog::new(out, revision);
         feed_all(bucket, group.id, point, &mut log).await?;
         return Ok(log.out);
@@ -87,7 +85,7 @@ impl<W: Write> Joiner for Joined<W> {
 }
 
 /// Joins a log's backups into one file. Writes each record once, although the backups may overlap. The file has every trim
-/// of the backups, and the last one counts.
+/// and control record of the backups, and the last of each counts.
 struct JoinedLog<W> {
     out: W,
     /// The index of the last append or trim to write.
@@ -133,6 +131,8 @@ impl<W> JoinedLog<W> {
             LogRecordKind::Entry | LogRecordKind::Trim => false,
             LogRecordKind::TrimmedId => self.trimmed_after.is_some_and(|after| index > after),
             LogRecordKind::Chunk => self.trimmed_after.is_some(),
+            // A record after the restore point also lists the indexes that were lost before it.
+            LogRecordKind::Control => true,
         })
     }
 }
@@ -152,7 +152,7 @@ impl<W: Write> Joiner for JoinedLog<W> {
             if self.buffer.len() < LOG_MAGIC.len() {
                 return Ok(());
             }
-            if !self.buffer.starts_with(LOG_MAGIC) && !self.buffer.starts_with(TRIMMED_LOG_MAGIC) {
+            if !has_log_magic(&self.buffer) {
                 return Err(invalid("it is not a log"));
             }
             self.buffer.advance(LOG_MAGIC.len());

@@ -16,6 +16,7 @@ use super::download::newest_revisions;
 use super::restore_point::gap_message;
 use crate::compat::manifest::{FileEntry, Manifest};
 use crate::error::unusable;
+use crate::format::envelope::Owner;
 use crate::snapshot::{Scratch, Source};
 use crate::{
     AssemblyError, Catalogue, Download, History, PlanError, RestorePoint, SavedGroup, Until, assemble,
@@ -34,6 +35,8 @@ pub(crate) struct Query<'a> {
     pub(crate) history: Option<&'a str>,
     /// `None` selects all keyspaces and logs.
     pub(crate) keyspace: Option<&'a str>,
+    /// Whether `keyspace` may be the name of a log.
+    pub(crate) may_name_log: bool,
     /// Whether the shards of `keyspace` are selected too.
     pub(crate) with_shards: bool,
     /// The data-directory ids of the caller's cluster, by which its own history is recognised.
@@ -127,12 +130,17 @@ impl Data {
 
     /// The group's ownership state at this point. A piece that cannot be read counts as serving, and fails the restore later.
     pub(crate) async fn ownership(&self, group: &SavedGroup) -> Ownership {
+        self.owner(group).await.ownership()
+    }
+
+    /// Like [`Self::ownership`], with the id of the fence.
+    pub(crate) async fn owner(&self, group: &SavedGroup) -> Owner {
         let Self::Pieces(bucket, RestorePoint { plan, locations, .. }) = self else {
-            return Ownership::Serving;
+            return Owner::default();
         };
-        let Some((piece, _)) = plan.pieces.last() else { return Ownership::Serving };
+        let Some((piece, _)) = plan.pieces.last() else { return Owner::default() };
         let opened = locations.open(bucket, group.id, piece).await;
-        opened.ok().and_then(|(header, _)| header).unwrap_or_default().owner().ownership()
+        opened.ok().and_then(|(header, _)| header).unwrap_or_default().owner()
     }
 
     /// Whether the backup ends with this state, before the time `until`. It then does not show what was written in between.
@@ -189,6 +197,13 @@ pub(crate) async fn select(root: &Bucket, query: Query<'_>) -> anyhow::Result<Se
             query.keyspace.unwrap_or("at all")
         );
         return Err(unusable(root.place(), &why));
+    }
+    if let Some(name) = query.keyspace.filter(|_| !query.may_name_log)
+        && selection.groups.iter().any(|(group, _)| group.is_log)
+    {
+        let why =
+            format!("{name} is a log in the backup; restore it with `pontoon restore URL --keyspace {name}`");
+        return Err(UsageError::new(why).into());
     }
     Ok(selection)
 }
@@ -252,7 +267,7 @@ async fn has_data(history: &Bucket, keyspace: Option<&str>) -> anyhow::Result<bo
 
 impl Query<'_> {
     fn selects(&self, group: &SavedGroup) -> bool {
-        self.keyspace.is_none_or(|name| !group.is_log && group.name == name)
+        self.keyspace.is_none_or(|name| group.name == name)
     }
 }
 
@@ -481,7 +496,7 @@ async fn locate(
     download.locate(group.id).await.map_err(|error| match error {
         PlanError::Bucket(error) => anyhow::Error::new(error).context(group.name.clone()),
         // An earlier time for the whole restore would set the other keyspaces back too.
-        PlanError::Gap { last } if query.keyspace.is_none() && !group.is_log => {
+        PlanError::Gap { last } if query.keyspace.is_none() => {
             let advice = gap_message(&last, &format!("--keyspace {} --at", group.name));
             unusable(bucket.place(), &format!("{}: {advice}", group.name))
         }

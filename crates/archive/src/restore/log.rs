@@ -1,182 +1,221 @@
-//! Restores a log from its file.
+//! Loads a saved log into a cluster, with its indexes. Restores, clones and standbys all use this.
+//!
+//! The steps are those of a keyspace (`loader/claim.rs`): the load is announced, the log is created and rejects clients, and it is
+//! opened once it is complete. A command can be killed at any point and run again.
 
-use std::collections::VecDeque;
+use std::io::Write as _;
 use std::path::Path;
 
-use anyhow::bail;
-use bytes::Bytes;
-use pontoon_cluster::random_entry_id;
-use pontoon_kv::internal::log::{
-    ID_RECORD_BYTES, IDS_PER_COMMAND, LogRecord, LogRecordKind, REMEMBERED_IDS, fingerprint,
-};
+use anyhow::{Context as _, bail};
+use pontoon_kv::internal::log::LogRecordKind;
+use pontoon_proto::metadata::ALLOW_FEWER_STORES;
+use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
+use pontoon_proto::v1::load_log_request::Step;
 use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::{
-    AppendLogRequest, CreateLogRequest, ListLogsRequest, ListStoresRequest, RestoreTrimmedLogRequest,
-    StoreState, TrimLogRequest, TrimLogResponse,
+    DeleteLogRequest, ExpectRestoreRequest, ListLogsRequest, LoadLogRequest, LoadLogResponse, NewKeyspace,
+    ReadLogSnapshotRequest, SaveLogRequest,
 };
-use pontoon_raft_core::types::EntryId;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response};
 
-use crate::session::{Retry, Session};
-use crate::snapshot::log_file::Records;
+use self::saved::SavedLog;
+use crate::loader::claim::STALL_TIMEOUT;
+use crate::loader::definition::Definer;
+use crate::session::{Retry, Session, Store};
 use crate::snapshot::log_reader::LogReader;
+use crate::snapshot::{Scratch, definition};
 
-const DIFFERS: &str =
-    "it exists already, and its entries differ from the saved ones; delete it to restore it";
+mod saved;
 
-/// Returns the replica count to request for a restored log: `wanted` if the cluster has that many stores.
-/// Otherwise 0, which selects the default: up to three replicas, added as stores join.
-async fn possible_replicas(name: &str, wanted: u32, session: &Session) -> anyhow::Result<u32> {
-    let stores = session
-        .admin(Retry::Idempotent, async |client| client.list_stores(ListStoresRequest {}).await)
-        .await?;
-    let members = stores.stores.iter().filter(|store| store.state() == StoreState::Member).count();
-    if wanted as usize <= members {
-        return Ok(wanted);
-    }
-    if wanted != 3 {
-        session.note(&format!(
-            "log {name} had {wanted} replicas and the cluster has {members} stores; it gets up to three"
-        ));
-    }
-    Ok(0)
+const DIFFERS: &str = "it exists already, and its entries differ from the saved ones; delete it, or restore with --keyspace and --as";
+
+/// A log whose load has begun, and that rejects clients.
+pub(crate) struct LogCopy<'a> {
+    session: &'a Session,
+    /// The next request, without its step.
+    request: LoadLogRequest,
 }
 
-/// Returns the last trim in a file, if it has one.
-fn last_trim(path: &Path) -> anyhow::Result<Option<LogRecord>> {
-    let (mut saved, mut trim) = (Records::open(path)?, None);
-    while let Some(record) = saved.next()? {
-        if record.kind() == LogRecordKind::Trim {
-            trim = Some(record);
-        }
-    }
-    Ok(trim)
+/// Returns the state of the log `name`, or `None` if there is no such log.
+async fn look(session: &Session, name: &str) -> anyhow::Result<Option<LoadLogResponse>> {
+    let request = LoadLogRequest { name: name.to_owned(), ..LoadLogRequest::default() };
+    let look = async |channel| match LogsClient::new(channel).load_log(request.clone()).await {
+        Err(status) if status.code() == Code::NotFound => Ok(Response::new(None)),
+        found => Ok(found?.map(Some)),
+    };
+    session.call(Retry::Idempotent, look).await
 }
 
-/// Restores the ids of the most recently trimmed entries. Returns the log's state afterwards, with the number of new ids.
-async fn restore_ids(
-    name: &str,
-    path: &Path,
-    trim: &LogRecord,
-    session: &Session,
-) -> anyhow::Result<TrimLogResponse> {
-    let (mut saved, mut ids) = (Records::open(path)?, VecDeque::new());
-    while let Some(record) = saved.next()? {
-        ids.push_back(match record.kind() {
-            LogRecordKind::Entry if record.index <= trim.through => {
-                [&record.id[..], &fingerprint(&record.data)].concat()
+/// Records the source of the log `name`, or of the next one with that name; 0 removes the record.
+async fn announce(session: &Session, name: &str, source: u64) -> anyhow::Result<()> {
+    let request = ExpectRestoreRequest { name: name.to_owned(), source };
+    let announce = async |channel| DisasterRecoveryClient::new(channel).expect_restore(request.clone()).await;
+    session.call(Retry::Idempotent, announce).await.map(drop)
+}
+
+/// Creates a log that rejects clients, and returns its id.
+async fn create(session: &Session, definition: &NewKeyspace, source: u64) -> anyhow::Result<u64> {
+    let name = &definition.name;
+    // An announcement would replace the record of a keyspace that has the name.
+    if session.connect().await?.look(name).await?.is_some() {
+        bail!("a keyspace has that name; restore the log with --keyspace and --as");
+    }
+    announce(session, name, source).await?;
+    let create = async |channel| {
+        let mut request = Request::new(NewKeyspace { settings: None, ..definition.clone() });
+        request.metadata_mut().insert(ALLOW_FEWER_STORES, MetadataValue::from_static("true"));
+        LogsClient::new(channel).define_log(request).await
+    };
+    match session.call(Retry::Never, create).await {
+        Ok(created) => Ok(created.keyspace.unwrap_or_default().id),
+        Err(error) => {
+            if matches!(
+                error.downcast_ref(),
+                Some(crate::Error::Rejected { code: Code::InvalidArgument, .. })
+            ) {
+                // The refusal is the error to report.
+                let _ = announce(session, name, 0).await;
             }
-            LogRecordKind::TrimmedId => [record.id, record.data].concat(),
-            _ => continue,
-        });
-        if ids.len() > REMEMBERED_IDS {
-            ids.pop_front();
+            Err(error)
         }
     }
-    // Restored ids share indexes, so the order in the file need not end with the last one.
-    if let Some(at) = ids.iter().rposition(|record| record.starts_with(&trim.id)) {
-        let last = ids.remove(at);
-        ids.extend(last);
-    }
-    let (mut prerequisite, mut state) = (Bytes::from_static(&[0; 16]), TrimLogResponse::default());
-    for batch in ids.make_contiguous().chunks(IDS_PER_COMMAND) {
-        let ids = Bytes::from(batch.concat());
-        let last = ids.slice(ids.len().saturating_sub(ID_RECORD_BYTES)..).slice(..16);
-        let request = RestoreTrimmedLogRequest { name: name.to_owned(), prerequisite, ids };
-        let restore = async |channel| LogsClient::new(channel).restore_trimmed_log(request.clone()).await;
-        let response = session.call(Retry::Idempotent, restore).await?;
-        (prerequisite, state) =
-            (last, TrimLogResponse { removed: state.removed + response.removed, ..response });
-    }
-    Ok(state)
 }
 
-/// Restores a log's last trim. Returns the index that it has in the restored log, and whether anything was missing.
-async fn restore_trim(
-    name: &str,
-    path: &Path,
-    trim: &LogRecord,
-    session: &Session,
-) -> anyhow::Result<(u64, bool)> {
-    let state = restore_ids(name, path, trim, session).await?;
-    // Never trim entries of an existing log.
-    if state.trimmed_id != trim.id {
-        bail!(DIFFERS);
-    }
-    if let Some(bytes) = trim.snapshot_bytes {
-        let (name, upload) = (name.to_owned(), random_entry_id()?.0 as u64 | 1);
-        let base = TrimLogRequest { name, through: state.trimmed, upload, ..TrimLogRequest::default() };
-        let send = async |offset: u64, data: Bytes, more: bool| {
-            let request = TrimLogRequest { snapshot: Some(data), offset, more, ..base.clone() };
-            let upload = async |channel| LogsClient::new(channel).trim_log(request.clone()).await;
-            session.call(Retry::Idempotent, upload).await
-        };
-        let (mut saved, mut offset) = (Records::open(path)?, 0);
-        while let Some(record) = saved.next()? {
-            if record.kind() == LogRecordKind::Chunk && record.index == trim.index {
-                let length = record.data.len() as u64;
-                send(offset, record.data, true).await?;
-                offset += length;
-            }
-        }
-        if offset != bytes {
-            bail!("the saved snapshot has {offset} bytes instead of {bytes}; the backup is damaged");
-        }
-        send(offset, Bytes::new(), false).await?;
-    }
-    Ok((state.trimmed, state.removed > 0 || state.snapshot_bytes.is_none() && trim.snapshot_bytes.is_some()))
-}
-
-/// Restores a log. Returns whether an earlier run had already done so.
-pub(crate) async fn restore_log(
-    name: &str,
-    path: &Path,
-    replicas: u32,
-    session: &Session,
-) -> anyhow::Result<bool> {
-    let listed =
-        session.admin(Retry::Idempotent, async |client| client.list_logs(ListLogsRequest {}).await).await?;
-    if listed.logs.iter().all(|log| log.name != name) {
-        let replicas = possible_replicas(name, replicas, session).await?;
-        let create = CreateLogRequest { name: name.to_owned(), replicas };
-        session.admin(Retry::Never, async |client| client.create_log(create.clone()).await).await?;
-    }
-    let none = EntryId::NONE.0.to_be_bytes().to_vec();
-    let (mut last, mut through, mut trimmed, mut appended) = (none.clone(), 0, 0, false);
-    if let Some(trim) = last_trim(path)? {
-        (trimmed, appended) = Box::pin(restore_trim(name, path, &trim, session)).await?;
-        (last, through) = (trim.id.to_vec(), trim.through);
-    }
+/// Fails unless the existing log `name` has exactly the saved entries.
+async fn check_same(session: &Session, name: &str, saved: &SavedLog<'_>) -> anyhow::Result<()> {
     let mut existing = LogReader::open(name, session).await?;
-    if existing.trimmed() != trimmed {
+    let request = ReadLogSnapshotRequest { name: name.to_owned() };
+    let trimmed_id = async |channel| {
+        let mut stream = LogsClient::new(channel).read_log_snapshot(request.clone()).await?.into_inner();
+        Ok(Response::new(stream.message().await?.filter(|it| it.trimmed > 0).map(|it| it.trimmed_id)))
+    };
+    if session.call(Retry::Idempotent, trimmed_id).await?.as_ref() != saved.trimmed_id() {
         bail!(DIFFERS);
     }
-    let mut saved = Records::open(path)?;
-    while let Some(entry) = saved.next()? {
-        if entry.kind() != LogRecordKind::Entry || entry.index <= through {
-            continue;
+    for record in saved.contents()? {
+        let entry = record?;
+        if entry.kind() == LogRecordKind::Entry
+            && existing.next().await?.is_none_or(|found| (found.id, found.data) != (entry.id, entry.data))
+        {
+            bail!(DIFFERS);
         }
-        match existing.next().await? {
-            Some(found) if found.id == entry.id && found.data == entry.data => {}
-            Some(_) => bail!(DIFFERS),
-            None => {
-                let append = AppendLogRequest {
-                    name: name.to_owned(),
-                    id: entry.id.clone(),
-                    // Append only if the previous entry is still the log's last. That keeps the entries in
-                    // order, and keeps other writers' entries out.
-                    prerequisite: Some(last.clone().into()),
-                    data: entry.data.clone(),
-                };
-                session
-                    .admin(Retry::Idempotent, async |client| client.append_log(append.clone()).await)
-                    .await?;
-                appended = true;
-            }
-        }
-        last = entry.id.to_vec();
     }
     if existing.next().await?.is_some() {
-        bail!("it exists already, and has more entries than the saved one; delete it to restore it");
+        bail!(
+            "it exists already, and has more entries than the saved one; delete it, or restore with --keyspace and --as"
+        );
     }
-    Ok(!appended && last != none)
+    Ok(())
+}
+
+impl<'a> LogCopy<'a> {
+    fn new(session: &'a Session, name: &str, found: &LoadLogResponse) -> Option<Self> {
+        let LoadLogResponse { id, source, requests, .. } = *found;
+        let request = LoadLogRequest { name: name.to_owned(), id, source, requests: requests?, step: None };
+        Some(Self { session, request })
+    }
+
+    /// Returns the log `name` if its load has begun, and it is not opened.
+    pub(crate) async fn find(session: &'a Session, name: &str) -> anyhow::Result<Option<Self>> {
+        Ok(look(session, name).await?.and_then(|found| Self::new(session, name, &found)))
+    }
+
+    /// Loads the file at `path` completely into the log that `definition` names. Returns `None` if that log has the data
+    /// already, and serves.
+    pub(crate) async fn load(
+        session: &'a Session,
+        definition: &NewKeyspace,
+        path: &Path,
+    ) -> anyhow::Result<Option<Self>> {
+        let (name, saved) = (&definition.name, SavedLog::read(path)?);
+        let (source, found) = (saved.source()?, look(session, name).await?);
+        let id = match found.map(|found| (found, Self::new(session, name, &found))) {
+            None => create(session, definition, source).await?,
+            Some((found, Some(_))) if found.source == source && !found.given_up => found.id,
+            Some((found, Some(other))) => {
+                other.discard(found.given_up).await?;
+                create(session, definition, source).await?
+            }
+            Some((found, None)) if found.source == source => return Ok(None),
+            Some((found, None)) if found.source == 0 && found.last == 0 => {
+                announce(session, name, source).await?;
+                found.id
+            }
+            Some(_) => return check_same(session, name, &saved).await.map(|()| None),
+        };
+        let settings = NewKeyspace { limits: None, ..definition.clone() };
+        Definer(&session.connect().await?).extend(&settings, &NewKeyspace::default()).await?;
+        let request = LoadLogRequest { name: name.clone(), id, source, requests: 0, step: None };
+        let mut copy = Self { session, request };
+        let applied = copy.send(Step::Begin(saved.position)).await?.requests;
+        let applied = applied.context("another command has restored it meanwhile")?;
+        for records in saved.requests()? {
+            let records = records?;
+            if copy.request.requests >= applied {
+                copy.send(Step::Records(records)).await?;
+            }
+            copy.request.requests += 1;
+        }
+        Ok(Some(copy))
+    }
+
+    async fn send(&self, step: Step) -> anyhow::Result<LoadLogResponse> {
+        let request = LoadLogRequest { step: Some(step), ..self.request.clone() };
+        let send = async |channel| LogsClient::new(channel).load_log(request.clone()).await;
+        self.session.call(Retry::Idempotent, send).await
+    }
+
+    /// Deletes the copy of other data, unless its load is making progress.
+    async fn discard(self, is_given_up: bool) -> anyhow::Result<()> {
+        if !is_given_up {
+            tokio::time::sleep(STALL_TIMEOUT).await;
+            self.send(Step::GiveUp(true)).await?;
+        }
+        let request = DeleteLogRequest { name: self.request.name.clone(), id: self.request.id };
+        self.session
+            .admin(Retry::Never, async |client| client.delete_log(request.clone()).await)
+            .await
+            .map(drop)
+    }
+
+    /// Lets the log serve clients. Its next entry skips `skip` indexes, which a reader then cannot start from.
+    pub(crate) async fn open(self, skip: u64) -> anyhow::Result<()> {
+        self.send(Step::Open(skip)).await.map(drop)
+    }
+}
+
+/// Copies the live log `name` to the new log `new_name`, with its indexes, its snapshot and its definition.
+///
+/// # Errors
+/// There is no such log, the new name is taken, or the cluster is unavailable.
+pub async fn clone_log(session: &Session, name: &str, new_name: &str) -> Result<(), crate::Error> {
+    let save = async |store: Store| {
+        let mut client = LogsClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut stream = store.call(client.save_log(SaveLogRequest { name: name.to_owned() })).await?;
+        let (mut file, mut id) = (Scratch::new()?, 0);
+        while let Some(message) = store.call(async { stream.message().await.map(Response::new) }).await? {
+            file.write_all(&message.data).map_err(Scratch::write_error)?;
+            id = message.id;
+        }
+        let listed = store.call(client.list_log_definitions(ListLogsRequest {})).await?.keyspaces;
+        let found = listed.into_iter().map(definition::of).find(|(listed, _)| *listed == id);
+        Ok((file, found.context("the log was deleted during the copy")?.1))
+    };
+    let clone = async {
+        // Only an unfinished copy is replaced.
+        if look(session, new_name)
+            .await?
+            .is_some_and(|it| it.requests.is_none() && (it.source, it.last) != (0, 0))
+        {
+            bail!("{new_name:?} exists already; choose another name");
+        }
+        let (file, original) = session.with_failover(save).await?;
+        let definition = NewKeyspace { name: new_name.to_owned(), ..original };
+        match LogCopy::load(session, &definition, file.path()).await? {
+            Some(copy) => copy.open(0).await,
+            None => Ok(()),
+        }
+    };
+    Ok(Box::pin(clone).await?)
 }

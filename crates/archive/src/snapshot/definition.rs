@@ -111,6 +111,16 @@ pub async fn describe(store: &Store, names: &[&str]) -> Result<Vec<(u64, NewKeys
     require_current(describe_possibly_stale(store, names).await?).map(Response::into_inner)
 }
 
+/// Returns the id and the definition of a described keyspace or log.
+pub(crate) fn of(
+    KeyspaceDescription { keyspace, limits, certificates }: KeyspaceDescription,
+) -> (u64, NewKeyspace) {
+    let keyspace = keyspace.unwrap_or_default();
+    let (name, replicas, closed, settings) =
+        (keyspace.name, keyspace.replicas_wanted, keyspace.closed, keyspace.settings);
+    (keyspace.id, stored_definition(NewKeyspace { name, replicas, limits, closed, settings, certificates }))
+}
+
 /// Like [`describe`], but accepts a stale response. The response's metadata shows whether it is one.
 pub(crate) async fn describe_possibly_stale(
     store: &Store,
@@ -122,23 +132,7 @@ pub(crate) async fn describe_possibly_stale(
     let (metadata, mut pages, extensions) = client.describe_many(request).await?.into_parts();
     let mut found = Vec::new();
     while let Some(page) = pages.message().await? {
-        found.extend(page.keyspaces.into_iter().map(
-            |KeyspaceDescription { keyspace, limits, certificates }| {
-                let keyspace = keyspace.unwrap_or_default();
-                let (name, replicas, closed) = (keyspace.name, keyspace.replicas_wanted, keyspace.closed);
-                (
-                    keyspace.id,
-                    stored_definition(NewKeyspace {
-                        name,
-                        replicas,
-                        limits,
-                        closed,
-                        settings: keyspace.settings,
-                        certificates,
-                    }),
-                )
-            },
-        ));
+        found.extend(page.keyspaces.into_iter().map(of));
     }
     Ok(Response::from_parts(metadata, found, extensions))
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use pontoon_kv::archive::LOG_MAGIC as MAGIC;
-use pontoon_kv::internal::log::{LogRecord, TRIMMED_LOG_MAGIC};
+use pontoon_kv::internal::log::{LogRecord, has_log_magic};
 use prost::Message as _;
 
 /// The size limit of a log entry. A length prefix above it means that the file is damaged.
@@ -26,7 +26,7 @@ impl Records {
         let mut file = BufReader::new(File::open(path).with_context(|| format!("cannot open {shown}"))?);
         let mut magic = [0; MAGIC.len()];
         file.read_exact(&mut magic).with_context(|| format!("cannot read {shown}"))?;
-        if &magic != MAGIC && &magic != TRIMMED_LOG_MAGIC {
+        if !has_log_magic(&magic) {
             bail!("{shown} is not a saved log, or has a newer format");
         }
         Ok(Self { file, shown })
@@ -96,7 +96,7 @@ mod tests {
         for cut in [3, 6, bytes.len() - 1] {
             assert!(read(&bytes[..cut]).is_err(), "cut at {cut}");
         }
-        assert!(read(b"PNLG\x03").is_err());
+        assert!(read(b"PNLG\x04").is_err());
         let huge = [MAGIC.as_slice(), &[0xff, 0xff, 0xff, 0xff, 0x7f]].concat();
         assert!(read(&huge).expect_err("refused").to_string().contains("too large"));
     }

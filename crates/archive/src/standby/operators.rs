@@ -2,10 +2,9 @@
 
 use std::collections::HashMap;
 
-use pontoon_node::meta::{
-    ClusterVersion, GroupKind, OperatorRecord, OperatorRole, Operators, Registry, RestoreCommand,
-};
+use pontoon_node::meta::{ClusterVersion, OperatorRecord, OperatorRole, Operators, Registry, RestoreCommand};
 
+use super::logs;
 use super::state::Cluster;
 use crate::format::catalogue::Catalogue;
 
@@ -24,7 +23,10 @@ pub(super) fn changes(
         let copies: HashMap<_, _> = copies.collect();
         let own_log = |id: u64| {
             let saved = catalogue.groups.iter().find(|group| with_logs && group.is_log && group.id == id)?;
-            registry.group_named(&saved.name).filter(|own| own.kind() == GroupKind::Log).map(|own| own.group)
+            registry
+                .group_named(&saved.name)
+                .filter(|own| logs::is_promoted(&registry, &own.name))
+                .map(|own| own.group)
         };
         for record in operators.by_name.values_mut() {
             let own_id = |id: &u64| copies.get(&cluster.source(*id)).copied().or_else(|| own_log(*id));

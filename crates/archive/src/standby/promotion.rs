@@ -1,4 +1,4 @@
-//! Promotes a standby's keyspaces.
+//! Promotes a standby's keyspaces and logs.
 //!
 //! 1. The standby writes the fence to the bucket (`claim.rs`). The primary stops each keyspace, and uploads a last piece that names the fence.
 //! 2. Once that piece is applied, or at once if the request is forced, the registry records the keyspace as promoted. It
@@ -11,18 +11,19 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream};
-use pontoon_node::meta::{ClusterVersion, Promotion, RestoreCommand, Standby};
+use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, Promotion, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::DeleteKeyspaceRequest;
 
-use super::operators;
 use super::state::{Cluster, Followed, Primary, is_followed};
+use super::{logs, operators};
 use crate::format::catalogue::{Catalogue, SavedGroup};
 use crate::format::incoming;
 use crate::loader::KeyspaceCopy;
 use crate::operators::OperatorCopy;
 use crate::reader::selection::Data;
 use crate::restore::keyspace::RevisionBump;
+use crate::restore::log::LogCopy;
 use crate::restore::{RestoreMode, audit_name, restore_group};
 use crate::session::Retry;
 use crate::{Download, Until};
@@ -74,8 +75,10 @@ impl<'a> Promoter<'a> {
         let stopped = self.stopped_incoming(standby, primary).await?;
         let catalogue = self.finished_catalogue(standby, &primary.borrow(), &stopped);
         if let Some(catalogue) = catalogue {
-            let mut omitted =
-                Box::pin(self.restore_rest(catalogue)).await.context("the logs and operators")?;
+            let mut omitted = Box::pin(self.promote_logs(standby, &catalogue, primary)).await?;
+            omitted.extend(
+                Box::pin(self.restore_rest(catalogue)).await.context("the audit log and the operators")?,
+            );
             omitted.retain(|_| cluster.node.require(&cluster.registry(), ClusterVersion::V0_4).is_ok());
             for group in &stopped {
                 self.discard(group).await?;
@@ -153,7 +156,12 @@ impl<'a> Promoter<'a> {
             .flat_map(|standby| &standby.promoted)
             .filter(|(_, it)| !it.is_open);
         let open = async |(name, promoted): (&String, &pontoon_node::meta::Promoted)| {
-            if let (_, Some(mut copy)) = KeyspaceCopy::find(cluster.session, name).await? {
+            if logs::is_promoted(&registry, name) {
+                if let Some(copy) = LogCopy::find(cluster.session, name).await? {
+                    let skip = if promoted.is_lossless { 0 } else { RevisionBump::SAFE.bump_revision };
+                    copy.open(skip).await.with_context(|| format!("log {name}"))?;
+                }
+            } else if let (_, Some(mut copy)) = KeyspaceCopy::find(cluster.session, name).await? {
                 let bump = if promoted.is_lossless {
                     0
                 } else {
@@ -243,7 +251,31 @@ impl<'a> Promoter<'a> {
         Ok(())
     }
 
-    /// Restores the operators, the logs and the audit log. Returns what it had to leave out, with the reasons.
+    /// Promotes the logs. Returns those that it had to leave out, with the reasons. A log that must wait delays no other.
+    async fn promote_logs(
+        &self,
+        standby: &Standby,
+        catalogue: &Catalogue,
+        primary: &RefCell<Primary>,
+    ) -> anyhow::Result<Vec<String>> {
+        let (cluster, registry) = (self.cluster, self.cluster.registry());
+        let due = catalogue.groups.iter().filter(|it| it.is_log && !logs::is_promoted(&registry, &it.name));
+        let due: Vec<_> = due.filter_map(|log| Some((log, standby.request(&log.name)?))).collect();
+        if due.is_empty() {
+            return Ok(Vec::new());
+        }
+        let is_fenced = primary.borrow().catalogue.as_ref().is_some_and(|(.., extras)| extras.fences_logs);
+        let ids: Vec<_> = due.iter().map(|(log, _)| log.id).collect();
+        let (download, mut results) = (Download::new(&cluster.bucket, &ids, Until::Now).await?, Vec::new());
+        for (log, request) in due {
+            results
+                .push(omission(&log.name, logs::detach(cluster, &download, log, request, is_fenced).await));
+        }
+        Box::pin(self.open_promoted(primary)).await?;
+        Ok(results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?)
+    }
+
+    /// Restores the operators and the audit log. Returns what it had to leave out, with the reasons.
     async fn restore_rest(&mut self, catalogue: Catalogue) -> anyhow::Result<Vec<String>> {
         let Cluster { session, bucket, node, .. } = self.cluster;
         let are_copied = node.require(&self.cluster.registry(), ClusterVersion::V0_3).is_ok();
@@ -253,18 +285,11 @@ impl<'a> Promoter<'a> {
             omitted.extend(omission("the operators", self.restore_operators(&catalogue).await)?);
             self.has_operators = true;
         }
-        let rest: Vec<_> = catalogue.groups.iter().filter(|group| !is_followed(group)).collect();
-        let ids: Vec<_> = rest.iter().map(|group| group.id).collect();
-        let download =
-            if ids.is_empty() { None } else { Some(Download::new(bucket, &ids, Until::Now).await?) };
-        for (group, download) in rest.into_iter().zip(download.iter().cycle()) {
+        if let Some(group) = catalogue.groups.iter().find(|group| group.name == AUDIT_NAME && !group.is_log) {
+            let download = Download::new(bucket, &[group.id], Until::Now).await?;
             let restored = async {
-                let Some(point) = download.locate(group.id).await? else {
-                    anyhow::ensure!(!group.is_log, "the backup has nothing of it");
-                    return Ok(());
-                };
-                let name =
-                    if group.is_log { group.name.clone() } else { audit_name(catalogue.groups.iter()) };
+                let Some(point) = download.locate(group.id).await? else { return Ok(()) };
+                let name = audit_name(catalogue.groups.iter());
                 let data = Data::Pieces(bucket.clone(), point);
                 Box::pin(restore_group(session, (group, &data), (&name, None), None, RestoreMode::default()))
                     .await

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pontoon_kv::internal::Ownership;
 use pontoon_measure::works::Work;
-use pontoon_node::meta::{Operators, Registry};
+use pontoon_node::meta::{ClusterVersion, Operators, Registry};
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::PromotionCheck;
 
@@ -115,6 +115,13 @@ pub(super) fn publish(
         {
             let why = "the primary has a new keyspace with the name of a promoted one, which this standby cannot follow";
             failures.insert(group.name.clone(), why.to_owned());
+        }
+        if let Err(lacking) = cluster.node.require(&registry, ClusterVersion::V0_5) {
+            for log in catalogue.groups.iter().filter(|group| group.is_log) {
+                let why = format!("it is a log, and this standby could not keep its indexes: {lacking}");
+                check.losses.insert(log.name.clone(), why.clone());
+                check.not_ready.insert(log.name.clone(), why);
+            }
         }
     } else {
         check.not_ready.insert(String::new(), UNREAD.to_owned());

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use pontoon_cluster::{UsageError, keyspace_name};
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{Keyspace, KeyspaceLimits, NewKeyspace, UpdateKeyspaceRequest};
+use pontoon_proto::v1::{Keyspace, KeyspaceDescription, NewKeyspace, UpdateKeyspaceRequest};
 use serde::Serialize;
 
 use super::setting_flags::{CREATE, SET, SettingFlags, Values};
@@ -49,8 +49,8 @@ pub(crate) async fn run_create(args: CreateArgs, global: &Global) -> anyhow::Res
     GroupDescription::from(create(definition, global).await?).print_ready("keyspace", global)
 }
 
-/// Runs `keyspace set`, without printing the result.
-pub(crate) async fn run_set(args: SetArgs, global: &Global) -> anyhow::Result<()> {
+/// Runs `keyspace set`, without printing the result. Returns whether the name is that of a log.
+pub(crate) async fn run_set(args: SetArgs, global: &Global) -> anyhow::Result<bool> {
     let SetArgs { name, settings: SettingFlags(values), remove_alias } = args;
     if values.is_empty() && remove_alias.is_empty() {
         return Err(UsageError::new(format!(
@@ -60,7 +60,7 @@ pub(crate) async fn run_set(args: SetArgs, global: &Global) -> anyhow::Result<()
     }
     update(UpdateKeyspaceRequest { remove_aliases: remove_alias, ..values.update(&name) }, global)
         .await
-        .map(drop)
+        .map(|updated| updated.keyspace.is_some_and(|it| it.is_log))
 }
 
 /// Runs `keyspace limit`.
@@ -73,7 +73,7 @@ pub(crate) async fn run_limit(name: String, values: &Values, global: &Global) ->
         .into());
     }
     let after = update(values.update(&name), global).await?;
-    limits::print(name, after, global)
+    limits::print(name, after.limits.unwrap_or_default(), global)
 }
 
 /// Runs `keyspace close` or `keyspace open`.
@@ -107,10 +107,13 @@ pub(crate) async fn create(definition: NewKeyspace, global: &Global) -> anyhow::
     Ok(created.await?.keyspace.unwrap_or_default())
 }
 
-/// Changes a keyspace's definition. If the update changes limits, returns all limits after it.
-async fn update(request: UpdateKeyspaceRequest, global: &Global) -> anyhow::Result<KeyspaceLimits> {
+/// Changes the definition of a keyspace or a log, and returns it.
+pub(crate) async fn update(
+    request: UpdateKeyspaceRequest,
+    global: &Global,
+) -> anyhow::Result<KeyspaceDescription> {
     let updated = ask_any(global, Retry::Always, async |channel| {
         KeyspacesClient::new(channel).update_keyspace(request.clone()).await
     });
-    Ok(updated.await?.limits.unwrap_or_default())
+    updated.await
 }

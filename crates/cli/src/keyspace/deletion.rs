@@ -1,17 +1,21 @@
-//! `pontoon keyspace delete`, `undelete` and `list --deleted`.
+//! `delete`, `undelete` and `list --deleted`, for keyspaces and logs.
 
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::bail;
 use clap::Args;
+use pontoon_archive::GroupKind;
 use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::{
-    DescribeKeyspaceRequest, DescribeKeyspaceResponse, ListRetiredRequest, RetireRequest, RetireResponse,
-    RetiredKeyspace, UndeleteRequest,
+    DeleteLogRequest, DescribeKeyspaceRequest, DescribeKeyspaceResponse, ListRetiredRequest, RetireRequest,
+    RetireResponse, RetiredKeyspace, UndeleteRequest,
 };
 use serde::Serialize;
+use tonic::Code;
 
 use crate::Global;
 use crate::connect::{Retry, ask, ask_any};
@@ -155,30 +159,44 @@ pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<
             id.map_or(present, |id| id.given(Some(present)))
         }
     };
-    let RetireResponse { until_ms, shards } = retire(&name, id, requested_grace, global).await?;
-    let also = with_shards(&shards);
-    let deleted = Deleted { name, deleted: true, id: Hex(id), until: until_ms.map(time), shards };
-    global.output.print(&deleted, |d| match &d.until {
-        Some(until) => format!(
-            "keyspace {} is deleted{also}; until {until} `pontoon keyspace undelete {}` can bring it back",
-            d.name, d.name
-        ),
-        None => format!("keyspace {}{also} is deleted with all its data", d.name),
-    })
+    retire(GroupKind::Keyspace, name, id, requested_grace, global).await
 }
 
-async fn retire(
-    name: &str,
+/// Deletes a keyspace or a log without asking, and prints the result.
+pub(crate) async fn retire(
+    kind: GroupKind,
+    name: String,
     id: u64,
     grace: Option<Duration>,
     global: &Global,
-) -> anyhow::Result<RetireResponse> {
+) -> anyhow::Result<()> {
     let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
-    ask_any(global, Retry::IfNotConnected, async |channel| {
-        let request = RetireRequest { name: name.to_owned(), id, grace_ms };
-        KeyspacesClient::new(channel).retire(request).await
+    let retired = ask_any(global, Retry::IfNotConnected, async |channel| {
+        let request = RetireRequest { name: name.clone(), id, grace_ms };
+        if kind == GroupKind::Keyspace {
+            return KeyspacesClient::new(channel).retire(request).await;
+        }
+        match LogsClient::new(channel.clone()).retire_log(request).await {
+            // Release 0.4 deletes a log at once.
+            Err(status)
+                if status.code() == Code::Unimplemented && grace.is_none_or(|grace| grace.is_zero()) =>
+            {
+                let request = DeleteLogRequest { name: name.clone(), id };
+                Ok(AdminClient::new(channel).delete_log(request).await?.map(|_| RetireResponse::default()))
+            }
+            retired => retired,
+        }
+    });
+    let RetireResponse { until_ms, shards } = retired.await?;
+    let (noun, also) = (kind.noun(), with_shards(&shards));
+    let deleted = Deleted { name, deleted: true, id: Hex(id), until: until_ms.map(time), shards };
+    global.output.print(&deleted, |d| match &d.until {
+        Some(until) => format!(
+            "{noun} {} is deleted{also}; until {until} `pontoon {noun} undelete {}` can bring it back",
+            d.name, d.name
+        ),
+        None => format!("{noun} {}{also} is deleted with all its data", d.name),
     })
-    .await
 }
 
 /// Undeletes a keyspace.
@@ -187,16 +205,28 @@ pub(crate) async fn undelete(args: UndeleteArgs, global: &Global) -> anyhow::Res
     if let Some(from) = from.filter(|_| name.is_none()) {
         return bulk::undelete(&from, global).await;
     }
+    undelete_one(GroupKind::Keyspace, name.unwrap_or_default(), id, new_name, global).await
+}
+
+/// Undeletes a keyspace or a log.
+pub(crate) async fn undelete_one(
+    kind: GroupKind,
+    name: String,
+    id: Option<TypedId>,
+    new_name: Option<String>,
+    global: &Global,
+) -> anyhow::Result<()> {
     let request = UndeleteRequest {
-        name: name.unwrap_or_default(),
+        name,
         id: id.map_or(0, |id| id.given(None)),
         new_name: new_name.unwrap_or_default(),
     };
-    let answer = ask_any(global, Retry::IfNotConnected, async |channel| {
-        KeyspacesClient::new(channel).undelete(request.clone()).await
+    let answer = ask_any(global, Retry::IfNotConnected, async |channel| match kind {
+        GroupKind::Keyspace => KeyspacesClient::new(channel).undelete(request.clone()).await,
+        GroupKind::Log => LogsClient::new(channel).undelete_log(request.clone()).await,
     })
     .await?;
-    GroupDescription::from(answer.keyspace.unwrap_or_default()).print_ready("keyspace", global)
+    GroupDescription::from(answer.keyspace.unwrap_or_default()).print_ready(kind.noun(), global)
 }
 
 #[derive(Serialize)]
@@ -219,10 +249,11 @@ impl From<RetiredKeyspace> for RetiredRow {
     }
 }
 
-/// Lists the keyspaces that can be undeleted.
-pub(crate) async fn list(global: &Global) -> anyhow::Result<()> {
-    let answer = ask_any(global, Retry::Always, async |channel| {
-        KeyspacesClient::new(channel).list_retired(ListRetiredRequest {}).await
+/// Lists the keyspaces or the logs that can be undeleted.
+pub(crate) async fn list(kind: GroupKind, global: &Global) -> anyhow::Result<()> {
+    let answer = ask_any(global, Retry::Always, async |channel| match kind {
+        GroupKind::Keyspace => KeyspacesClient::new(channel).list_retired(ListRetiredRequest {}).await,
+        GroupKind::Log => LogsClient::new(channel).list_retired_logs(ListRetiredRequest {}).await,
     })
     .await?;
     let retired = Retired { deleted: answer.keyspaces.into_iter().map(RetiredRow::from).collect() };

@@ -1,4 +1,4 @@
-//! `pontoon keyspace move` to a store of the same cluster.
+//! `pontoon keyspace move` and `pontoon log move` to a store of the same cluster.
 
 use std::time::Duration;
 
@@ -31,11 +31,15 @@ pub(crate) async fn run(name: String, to: String, from: String, global: &Global)
     })
     .await?;
     let request = DescribeKeyspaceRequest { name: name.clone() };
+    let is_log = crate::log::description::described(&name, global).await.is_ok();
     for polls in 0_u32.. {
-        let found =
-            ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await)
-                .await?;
-        let replicas = found.keyspace.unwrap_or_default().replicas;
+        let replicas = if is_log {
+            crate::log::description::described(&name, global).await?.log.unwrap_or_default().replicas
+        } else {
+            let found =
+                ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await);
+            found.await?.keyspace.unwrap_or_default().replicas
+        };
         if replicas.contains(&decided.to) && !replicas.contains(&decided.from) {
             break;
         }
@@ -48,6 +52,6 @@ pub(crate) async fn run(name: String, to: String, from: String, global: &Global)
     let moved = Moved { name, from: Hex(decided.from), to: Hex(decided.to) };
     global.output.print(&moved, |moved| {
         let (from, to) = (names.name(moved.from), names.name(moved.to));
-        format!("keyspace {} has moved from {from} to {to}", moved.name)
+        format!("{} {} has moved from {from} to {to}", if is_log { "log" } else { "keyspace" }, moved.name)
     })
 }

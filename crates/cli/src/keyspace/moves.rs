@@ -96,6 +96,12 @@ pub(crate) async fn run(args: MoveArgs, global: &Global) -> anyhow::Result<()> {
         )
         .into());
     }
+    if crate::log::description::described(&name, global).await.is_ok() {
+        anyhow::bail!(
+            "{name:?} is a log, and only a standby can fence a log for another cluster; promote one, or stop the log's writers \
+             and use `pontoon backup` and `pontoon restore`"
+        );
+    }
     let (from, to, mut options) = (asking_session(global, yes)?, session(&target)?, MoveOptions::default());
     options.copy_only = copy_only;
     let report = if cancel {

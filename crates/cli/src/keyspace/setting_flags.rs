@@ -99,6 +99,11 @@ pub(crate) const SET: u8 = 1;
 pub(crate) const LIMIT: u8 = 2;
 /// `restore`, `clone` and `import` have the limits and `--record-authors`.
 pub(crate) const RESTORE: u8 = 3;
+/// `log create` and `log set` have the settings of a log.
+pub(crate) const LOG: u8 = 4;
+
+const LOG_FLAGS: [&str; 8] =
+    ["replicas", "leader-zone", "storage", "requests", "requests-burst", "traffic", "traffic-burst", "class"];
 
 fn is_limit(setting: &Setting) -> bool {
     setting.field.starts_with("limits.")
@@ -106,8 +111,10 @@ fn is_limit(setting: &Setting) -> bool {
 
 impl<const ON: u8> SettingFlags<ON> {
     fn settings() -> impl Iterator<Item = &'static Setting> {
-        SETTINGS.iter().filter(|setting| {
-            matches!(ON, CREATE | SET) || is_limit(setting) || setting.field == RECORD_AUTHORS
+        SETTINGS.iter().filter(|setting| match ON {
+            CREATE | SET => true,
+            LOG => LOG_FLAGS.contains(&setting.flag),
+            _ => is_limit(setting) || setting.field == RECORD_AUTHORS,
         })
     }
 
@@ -115,12 +122,17 @@ impl<const ON: u8> SettingFlags<ON> {
         let flag = Arg::new(setting.flag)
             .long(setting.flag)
             .value_name(setting.value_name)
-            .help(setting.help)
+            .help(match (ON, setting.flag) {
+                (LOG, "replicas") => "The number of replicas, from 1 to 9; a new log gets 3, or one on each store if there are fewer",
+                (LOG, "storage") => "Storage quota for the entries and the snapshot, such as `500MiB`",
+                _ => setting.help,
+            })
             .value_parser(move |text: &str| checked(setting, text))
             .action(if setting.field == ALIASES { ArgAction::Append } else { ArgAction::Set })
             .hide(ON == LIMIT && !is_limit(setting));
         match setting.value_name {
             SWITCH => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
+            _ if is_limit(setting) && ON == LOG => flag.help_heading("Limits (`none` removes a limit)"),
             _ if is_limit(setting) => flag.help_heading("Keyspace limits (`none` removes a limit)"),
             _ => flag,
         }

@@ -3,27 +3,49 @@
 use std::fs::File;
 use std::io::{self, Read, Write as _};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use pontoon_cluster::random_entry_id;
 use pontoon_kv::internal::log::SNAPSHOT_BYTES_MAX;
+use pontoon_kv::outcome;
 use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::{LogEntry, ReadLogSnapshotRequest, TrimLogRequest};
 use serde::Serialize;
-use tonic::Response;
+use tonic::{Code, Response, Status};
 
 use crate::Global;
-use crate::connect::{Retry, ask_any};
+use crate::connect::{Retry, StoreChannel, ask_any};
 use crate::output::note;
 
 /// The size of the chunks in which a snapshot is uploaded. A store with a full disk still accepts one of this size.
 const CHUNK_BYTES: u64 = 512 << 10;
+
+/// The longest delay of a rate limit for which a read or a trim waits.
+const RATE_LIMIT_DELAY_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Serialize)]
 struct Trimmed {
     trimmed: u64,
     removed: u64,
     snapshot_bytes: Option<u64>,
+}
+
+/// Repeats a call of a longer transfer while the log's rate limit delays it. The caller's timeout bounds that.
+pub(super) async fn within_limits<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+    loop {
+        let status = match call().await {
+            Err(status) if status.code() == Code::ResourceExhausted => status,
+            result => return result,
+        };
+        let delay_ms =
+            status.metadata().get(outcome::RETRY_AFTER).and_then(|ms| ms.to_str().ok()?.parse().ok());
+        let Some(delay) = delay_ms.map(Duration::from_millis).filter(|delay| *delay <= RATE_LIMIT_DELAY_MAX)
+        else {
+            return Err(status);
+        };
+        tokio::time::sleep(delay).await;
+    }
 }
 
 fn open(path: &Path) -> anyhow::Result<Box<dyn Read>> {
@@ -53,7 +75,9 @@ pub(super) async fn run(
             input.take(CHUNK_BYTES).read_to_end(&mut chunk).context("cannot read the snapshot")?;
             (request.more, request.snapshot) = (chunk.len() as u64 == CHUNK_BYTES, Some(chunk.into()));
         }
-        let send = async |channel| LogsClient::new(channel).trim_log(request.clone()).await;
+        let send = async |channel: StoreChannel| {
+            within_limits(async || LogsClient::new(channel.clone()).trim_log(request.clone()).await).await
+        };
         let response = ask_any(global, Retry::Always, send).await?;
         if !request.more {
             break response;

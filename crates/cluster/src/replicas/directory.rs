@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use pontoon_kv::Keyspace;
 use pontoon_kv::keyspace::Directory;
 use pontoon_kv::log::LogState;
+use pontoon_kv::{Keyspace, Tenant};
 use pontoon_node::meta::{GroupRecord, Registry, ReplicaState};
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, StoreId};
@@ -65,6 +65,13 @@ pub(crate) enum Hosted {
 }
 
 impl Hosted {
+    fn tenant(&self) -> &dyn Tenant {
+        match self {
+            Self::Kv(keyspace) => &**keyspace,
+            Self::Log(log) => &**log,
+        }
+    }
+
     /// Returns whether the replica's state was lost and is not restored yet. Other stores serve its requests meanwhile.
     fn is_withheld(&self) -> bool {
         match self {
@@ -191,7 +198,9 @@ impl KeyspaceDirectory {
         entry.serves = entry.here.is_some() && !retired && (votes || entry.elsewhere.is_empty());
         if let Some(Hosted::Kv(keyspace)) = &entry.here {
             keyspace.set_frozen(retired);
-            keyspace.set_limits(record.limits);
+        }
+        if let Some(here) = &entry.here {
+            here.tenant().set_limits(record.limits);
         }
         let former = std::mem::replace(&mut entry.name, record.name.clone());
         if (retired || former != record.name) && entries.by_name.get(&former) == Some(&record.id()) {
@@ -262,6 +271,17 @@ impl KeyspaceDirectory {
             Hosted::Log(log) => Some(Arc::clone(log)),
             Hosted::Kv(_) => None,
         }
+    }
+
+    /// Returns the logs whose local replicas may serve requests, in the order of their ids.
+    pub fn logs(&self) -> Vec<Arc<LogState>> {
+        let log = |entry: &Entry| match entry.serving()? {
+            Hosted::Log(log) => Some(Arc::clone(log)),
+            Hosted::Kv(_) => None,
+        };
+        let mut logs: Vec<_> = self.read().by_group.values().filter_map(log).collect();
+        logs.sort_unstable_by_key(|log| log.group());
+        logs
     }
 
     /// Returns the stores that serve the named group, if this store does not.

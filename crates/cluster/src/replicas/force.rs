@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use pontoon_kv::internal::{RECOVERY_RAISE, recovery_raise};
+use pontoon_kv::internal::{RECOVERY_RAISE, log, recovery_raise};
 use pontoon_node::internal::recovery::checkpoint_registry;
 use pontoon_node::internal::recovery::{forcing_write, is_due_in};
 use pontoon_node::meta::internal::{Decision, OnlineRecovery};
-use pontoon_node::meta::{ClusterVersion, GroupKind, Registry};
+use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, Registry};
 use pontoon_node::reconcile::follow_removed_stores;
 use pontoon_node::{DriverStep, Need, Node};
 use pontoon_platform::task::spawn_blocking;
@@ -19,14 +19,14 @@ use pontoon_storage::Batch;
 
 use crate::replicas::directory::KeyspaceDirectory;
 
-/// Returns the number of revisions that a recovery skips in a group.
+/// Returns the number of revisions or indexes that a recovery skips in a group.
 pub(crate) fn raise_by(registry: &Registry, group: GroupId, may_have_lost: bool) -> u64 {
-    let is_keyspace = registry.group(group).is_some_and(|record| record.kind() == GroupKind::Kv);
-    if may_have_lost && is_keyspace && registry.version() >= ClusterVersion::V0_4 {
-        RECOVERY_RAISE
-    } else {
-        0
-    }
+    let version = match registry.group(group).map(GroupRecord::kind) {
+        Some(GroupKind::Kv) => ClusterVersion::V0_4,
+        Some(GroupKind::Log) => ClusterVersion::V0_5,
+        Some(GroupKind::Meta) | None => return 0,
+    };
+    if may_have_lost && registry.version() >= version { RECOVERY_RAISE } else { 0 }
 }
 
 /// Returns the commands that follow the forced configuration of a keyspace or a log.
@@ -36,8 +36,13 @@ pub(crate) fn commands(
     may_have_lost: bool,
     epoch: u64,
 ) -> Vec<(EntryId, Bytes)> {
-    let raises = raise_by(registry, group, may_have_lost) > 0;
-    Vec::from_iter(raises.then(|| (EntryId(epoch.into()), recovery_raise())))
+    let command =
+        match (raise_by(registry, group, may_have_lost), registry.group(group).map(GroupRecord::kind)) {
+            (0, _) => return Vec::new(),
+            (by, Some(GroupKind::Log)) => log::recovery_raise(by),
+            _ => recovery_raise(),
+        };
+    vec![(EntryId(epoch.into()), command)]
 }
 
 /// The last version of the registry's [`OnlineRecovery`] that this store has carried out. Clones share it.

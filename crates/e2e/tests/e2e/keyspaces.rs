@@ -6,6 +6,7 @@ mod deletion;
 mod dormant;
 mod hosts;
 mod keyspace_lists;
+mod log_lifecycle;
 mod log_trimming;
 mod logs;
 mod routing;

@@ -3,7 +3,7 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
-use pontoon_kv::{Engine, Keyspace, Limited};
+use pontoon_kv::{Engine, Keyspace, Limited, Tenant as _};
 use pontoon_node::meta::Registry;
 use pontoon_proto::v1::KeyspaceLimits;
 use prometheus_client::collector::Collector;

@@ -43,7 +43,7 @@ use crate::telemetry::calls::{self, observe};
 use crate::telemetry::latency::RequestTimes;
 use crate::telemetry::traces::{PARENT, Parent, Traces};
 use crate::tenancy::rate_limits::Meter;
-use crate::tenancy::{Call, FairQueue};
+use crate::tenancy::{Admitter, Call, FairQueue};
 
 pub(super) type Services = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
@@ -163,7 +163,11 @@ fn http(response: Response<Body>) -> FastPathResponse {
 }
 
 impl Pipeline {
-    pub(super) fn head(&self, request: Request<()>) -> Head {
+    pub(super) fn head(&self, mut request: Request<()>) -> Head {
+        if request.uri().path().starts_with("/pontoon.v1.") {
+            let limiter = self.forwarder.limiter().clone();
+            request.extensions_mut().insert(Admitter { queue: self.queue.clone(), limiter });
+        }
         Head::new(request, self.bound.as_ref())
     }
 

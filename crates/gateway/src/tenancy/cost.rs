@@ -1,10 +1,11 @@
 //! Classifies requests for the fair queue.
 //!
 //! Calls that are not listed here never queue: watches and their progress notifications, lease renewals, `Status` and the rest of
-//! the maintenance, cluster, auth and admin APIs, and locks and elections, which wait for other clients.
+//! the maintenance, cluster, auth and admin APIs, and locks and elections, which wait for other clients. `admitter.rs` queues
+//! the calls to logs.
 
 use bytes::Bytes;
-use http::Request;
+use http::{HeaderMap, Request};
 use pontoon_flow::fair::{COST_MAX, Kind, LIGHT_COST};
 use pontoon_flow::{Class, LARGE_BYTES};
 use pontoon_proto::etcdserverpb::RangeRequest;
@@ -69,7 +70,7 @@ impl Call {
     /// Returns the kind and cost of a request, given its `message` with the gRPC prefix. A message that cannot be decoded is
     /// charged by its size; the service reports the error.
     pub(super) fn classify(self, message: &Bytes) -> (Kind, u32) {
-        let write = if (message.len() as u64) < LARGE_BYTES { Kind::Write } else { Kind::LargeWrite };
+        let write = write_kind(message.len());
         // Do not decode a large message to classify it: its size alone gives it a high cost, and the service
         // would have to decode it a second time.
         let is_readable = write == Kind::Write && message.len() >= PREFIX_BYTES && message[0] == 0;
@@ -92,18 +93,27 @@ impl Call {
                 None => (write, 0),
             },
         };
-        let base = if kind == Kind::Scan { SCAN_COST } else { 1 };
-        let cost = base + message.len() / BYTES_PER_COST + ops / OPS_PER_COST;
-        (kind, u32::try_from(cost).map_or(COST_MAX, |cost| cost.min(COST_MAX)))
+        (kind, cost(kind, message.len(), ops))
     }
+}
+
+pub(super) fn write_kind(bytes: usize) -> Kind {
+    if (bytes as u64) < LARGE_BYTES { Kind::Write } else { Kind::LargeWrite }
+}
+
+/// Returns the cost of a request of `bytes` with `ops` operations.
+pub(super) fn cost(kind: Kind, bytes: usize, ops: usize) -> u32 {
+    let base = if kind == Kind::Scan { SCAN_COST } else { 1 };
+    let cost = base + bytes / BYTES_PER_COST + ops / OPS_PER_COST;
+    u32::try_from(cost).map_or(COST_MAX, |cost| cost.min(COST_MAX))
 }
 
 /// Returns whether the request is a write that the client marked as elastic (low-priority background work).
 /// Flow control already makes such a write yield to all others; in the fair queue its long waits would delay
 /// the regular requests of its own keyspace.
-pub(super) fn is_elastic_write<B>(request: &Request<B>, kind: Kind) -> bool {
+pub(super) fn is_elastic_write(headers: &HeaderMap, kind: Kind) -> bool {
     matches!(kind, Kind::Write | Kind::LargeWrite)
-        && request.headers().get(CLASS).is_some_and(|class| class == Class::Elastic.name())
+        && headers.get(CLASS).is_some_and(|class| class == Class::Elastic.name())
 }
 
 /// Returns whether a read is a health check. `etcdctl endpoint health` reads the key `health`, and a
@@ -198,8 +208,8 @@ mod tests {
     #[test]
     fn only_writes_bypass_the_queue_as_elastic() {
         let request = |class| Request::builder().header(CLASS, class).body(()).expect("a header");
-        assert!(is_elastic_write(&request("elastic"), Kind::Write));
-        assert!(!is_elastic_write(&request("elastic"), Kind::Scan));
-        assert!(!is_elastic_write(&request("regular"), Kind::Write));
+        assert!(is_elastic_write(request("elastic").headers(), Kind::Write));
+        assert!(!is_elastic_write(request("elastic").headers(), Kind::Scan));
+        assert!(!is_elastic_write(request("regular").headers(), Kind::Write));
     }
 }

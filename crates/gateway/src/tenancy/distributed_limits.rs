@@ -1,4 +1,4 @@
-//! Distributed rate limiting for keyspaces with cluster-wide limits. Each store polls the others for their demand, and
+//! Distributed rate limiting for keyspaces and logs with cluster-wide limits. Each store polls the others for their demand, and
 //! computes its own share of the limit.
 //!
 //! Idle keyspaces are not polled.
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt as _};
 use pontoon_flow::part_of;
-use pontoon_kv::{Demand, Keyspace};
+use pontoon_kv::{Demand, Limited, Tenant};
 use pontoon_node::meta::Registry;
 use pontoon_proto::v1::GetLimitsRequest;
 use pontoon_proto::v1::limits_client::LimitsClient;
@@ -41,13 +41,13 @@ pub(crate) struct DistributedLimiter(Arc<Activated>);
 #[derive(Debug, Default)]
 struct Activated {
     /// The rate-limited keyspaces that became active since the last round of demand polling.
-    keyspaces: Mutex<Vec<Arc<Keyspace>>>,
+    keyspaces: Mutex<Vec<Arc<dyn Tenant>>>,
     wake: Notify,
 }
 
 /// A rate-limited keyspace for which the other stores' demand is being polled.
 struct Polled {
-    keyspace: Weak<Keyspace>,
+    keyspace: Weak<dyn Tenant>,
     /// The number of consecutive polling rounds in which the keyspace had no request on this store.
     idle: u32,
 }
@@ -62,14 +62,16 @@ pub(crate) struct DemandPoller {
 }
 
 impl DistributedLimiter {
-    /// Starts polling the other stores for their demand on a rate-limited keyspace that has received a
-    /// request.
-    pub(crate) fn activate(&self, keyspace: &Arc<Keyspace>) {
-        self.0.keyspaces.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(keyspace));
-        self.0.wake.notify_one();
+    /// Starts polling the other stores for their demand on a tenant that has received a request, unless that is running or its
+    /// limits are not cluster-wide.
+    pub(crate) fn activate<T: Tenant + 'static>(&self, tenant: &Arc<T>, limited: &Limited) {
+        if limited.is_shared() && !limited.set_asked(true) {
+            self.0.keyspaces.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::<T>::clone(tenant));
+            self.0.wake.notify_one();
+        }
     }
 
-    fn take(&self) -> Vec<Arc<Keyspace>> {
+    fn take(&self) -> Vec<Arc<dyn Tenant>> {
         std::mem::take(&mut *self.0.keyspaces.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -114,7 +116,7 @@ impl Polled {
 
 impl DemandPoller {
     /// Polls the other stores of a keyspace, and sets this store's share of its limits.
-    async fn update_share(&self, keyspace: Arc<Keyspace>) {
+    async fn update_share(&self, keyspace: Arc<dyn Tenant>) {
         let Some((name, stores)) = self.stores(keyspace.group()) else { return };
         let responses =
             futures_util::future::join_all(stores.into_iter().map(|store| self.poll_store(store, &name)));

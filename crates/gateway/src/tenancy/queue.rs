@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use pontoon_flow::fair::{self, Arrival, Kind, Load, PERIOD_US, Scheduler, Ticket};
-use pontoon_kv::{Keyspace, outcome};
+use pontoon_kv::{Keyspace, Tenant, outcome};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -115,17 +115,33 @@ impl FairQueue {
             return Ok(None);
         }
         let (kind, cost) = call.classify(message);
-        if is_elastic_write(head, kind) {
+        if is_elastic_write(head.headers(), kind) {
             return Ok(None);
         }
-        let (tenant, weight) = (keyspace.group(), keyspace.weight());
-        let request = fair::Request { tenant, weight, kind, cost, bytes: message.len() as u64 };
+        self.wait(keyspace, (kind, cost), message.len(), time_limit).await.map(Some)
+    }
+
+    /// Submits a classified request, and returns the future that waits for its start.
+    pub(super) fn wait<T: Tenant>(
+        &self,
+        tenant: &T,
+        (kind, cost): (Kind, u32),
+        bytes: usize,
+        time_limit: Option<Duration>,
+    ) -> impl Future<Output = Result<Permit, Status>> + use<T> {
+        let request = fair::Request {
+            tenant: tenant.group(),
+            weight: tenant.weight(),
+            kind,
+            cost,
+            bytes: bytes as u64,
+        };
         let (entered, is_scan_heavy) = self.enter(request);
-        keyspace.set_low_priority(is_scan_heavy);
+        tenant.set_low_priority(is_scan_heavy);
         if !matches!(entered, Entered::Started(_)) {
-            keyspace.note_delay();
+            tenant.note_delay();
         }
-        entered.permit(time_limit).await.map(Some)
+        entered.permit(time_limit)
     }
 
     /// Submits a request to the scheduler. Also returns whether its tenant is scan-heavy: it recently ran

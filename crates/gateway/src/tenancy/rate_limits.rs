@@ -1,4 +1,4 @@
-//! Enforces per-keyspace rate limits and quotas.
+//! Enforces the rate limits of keyspaces and logs.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use futures_util::future::Either;
 use http::Request;
 use http_body::{Frame, SizeHint};
 use pontoon_flow::Class;
-use pontoon_kv::{FastPathResponse, Keyspace, Limited};
+use pontoon_kv::{FastPathResponse, Keyspace, Limited, Tenant};
 use pontoon_node::meta::OperatorRole;
 use pontoon_proto::metadata::AS_LEADER;
 use pontoon_tls::ConnectionInfo;
@@ -36,7 +36,7 @@ fn is_administrative<B>(request: &Request<B>) -> bool {
 }
 
 /// A request that its keyspace's limits have admitted. It counts the bytes of the request and its response.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Meter(Option<Arc<Limited>>);
 
 impl Meter {
@@ -54,9 +54,7 @@ impl Meter {
         else {
             return Ok(Self(None));
         };
-        if limited.is_shared() && !limited.set_asked(true) {
-            limiter.activate(keyspace);
-        }
+        limiter.activate(keyspace, &limited);
         if BETWEEN_STORES.contains(&request.uri().path()) && request.headers().contains_key(AS_LEADER) {
             return Ok(Self(Some(limited)));
         }
@@ -65,6 +63,17 @@ impl Meter {
         {
             connection.belongings.keep(keyspace.group().0, || keyspace.take_connection(&limited))?;
         }
+        limited.admit(Instant::now())?;
+        Ok(Self(Some(limited)))
+    }
+
+    /// Like [`Self::admit`], for a call that has no exemptions and holds no connection.
+    pub(super) fn admit_tenant(
+        tenant: &Arc<impl Tenant + 'static>,
+        limiter: &DistributedLimiter,
+    ) -> Result<Self, Status> {
+        let Some(limited) = tenant.limited() else { return Ok(Self(None)) };
+        limiter.activate(tenant, &limited);
         limited.admit(Instant::now())?;
         Ok(Self(Some(limited)))
     }
@@ -81,9 +90,13 @@ impl Meter {
         self.0.as_ref().filter(|limited| limited.counts_bytes())
     }
 
+    pub(super) fn count(&self, bytes: usize) {
+        self.counter().inspect(|limited| limited.count(bytes));
+    }
+
     /// Counts a complete message.
     pub(crate) fn counted_message(&self, message: Bytes) -> Bytes {
-        self.counter().inspect(|limited| limited.count(message.len()));
+        self.count(message.len());
         message
     }
 

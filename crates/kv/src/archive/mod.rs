@@ -19,7 +19,7 @@ pub use full_copy::{FullCopy, SavedPosition};
 pub use joined::Joined;
 pub use keyspace::{Cut, KeyspaceMark, Shipment, SideRecords};
 pub use live_keys::{LiveKeys, SavedVersions};
-pub use log::{LOG_MAGIC, LogShipment, OwnedLogShipment};
+pub use log::LOG_MAGIC;
 pub(crate) use owner::term_base_now;
 pub use replay::Replayer;
 pub use revision_at::RevisionAt;

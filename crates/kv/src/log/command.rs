@@ -26,18 +26,29 @@ struct Record {
     prerequisite: Option<Bytes>,
     #[prost(bytes = "bytes", tag = "3")]
     data: Bytes,
-    /// See [`encode_since`]. Release 0.3 ignores it, which is correct, because its logs forget no ids.
+    /// Release 0.3 ignores it, which is correct, because its logs forget no ids.
     #[prost(uint64, optional, tag = "4")]
     since: Option<u64>,
+    #[prost(uint64, optional, tag = "60")]
+    quota_bytes: Option<u64>,
 }
 
-/// Encodes an append whose first attempt was made after the log had reached the index `since`. The log rejects it if it has
-/// forgotten the id of a later entry ([`is_expired`]).
+/// The conditions of an append besides its prerequisite.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Conditions {
+    /// An index that the log had reached before the first attempt. The log rejects the append if it has forgotten the id of a
+    /// later entry ([`is_expired`]).
+    pub since: Option<u64>,
+    /// The size that the log must not exceed. It needs the cluster version 0.5.
+    pub quota_bytes: Option<u64>,
+}
+
+/// Encodes an append with its conditions.
 #[must_use]
-pub fn encode_since(append: &Append, since: Option<u64>) -> Bytes {
+pub fn encode_append(append: &Append, Conditions { since, quota_bytes }: Conditions) -> Bytes {
     let bytes = |id: EntryId| Bytes::copy_from_slice(&id.0.to_be_bytes());
     let prerequisite = append.prerequisite.map(bytes);
-    let record = Record { id: bytes(append.id), prerequisite, data: append.data.clone(), since };
+    let record = Record { id: bytes(append.id), prerequisite, data: append.data.clone(), since, quota_bytes };
     let mut out = BytesMut::with_capacity(1 + record.encoded_len());
     out.put_u8(FORMAT);
     record.encode(&mut out).expect("BytesMut grows");
@@ -49,11 +60,17 @@ impl Append {
     /// such a command.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encode_since(self, None)
+        encode_append(self, Conditions::default())
     }
 
-    /// Returns the append and its `since`, or `None` for any other command.
-    pub(super) fn decode(command: &Bytes) -> Option<(Self, Option<u64>)> {
+    /// The bytes that the entry counts against its log's quota.
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        (size_of::<EntryId>() + self.data.len()) as u64
+    }
+
+    /// Returns the append and its conditions, or `None` for any other command.
+    pub(super) fn decode(command: &Bytes) -> Option<(Self, Conditions)> {
         if command.first() != Some(&FORMAT) {
             return None;
         }
@@ -64,7 +81,8 @@ impl Append {
             Some(bytes) => Some(id(bytes)?),
         };
         let append = Self { id: id(&record.id)?, prerequisite, data: record.data };
-        (append.id != EntryId::NONE).then_some((append, record.since))
+        (append.id != EntryId::NONE)
+            .then_some((append, Conditions { since: record.since, quota_bytes: record.quota_bytes }))
     }
 }
 
@@ -77,8 +95,7 @@ pub struct Appended {
     pub repeated: bool,
 }
 
-/// The reason why an append was rejected. Neither this attempt nor an earlier applied one has appended the
-/// entry.
+/// The reason why an append was rejected. This attempt has not appended the entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendRefused {
     /// The prerequisite is not the log's last entry.
@@ -96,6 +113,18 @@ pub enum AppendRefused {
         /// The index of the existing entry that has this id.
         index: LogIndex,
     },
+    /// A standby has taken the log over.
+    #[error("the log is fenced, because another cluster has taken it over; connect to that cluster")]
+    Fenced,
+    /// A copy is being loaded into the log.
+    #[error(
+        "the log is being restored, and is unavailable until that finishes; if the restore or promotion was interrupted, \
+         run it again"
+    )]
+    Incoming,
+    /// The entry does not fit in the log's quota.
+    #[error("the entry does not fit in the log's quota")]
+    OverQuota,
     /// A command that the store does not know. Only releases before 0.4 reply so; a replica now stops at such a command.
     #[error("the command needs a newer version; upgrade this store")]
     Unknown,
@@ -122,13 +151,16 @@ enum Outcome {
     BadPrerequisite = 3,
     IdTaken = 4,
     Expired = 5,
+    Fenced = 60,
+    Incoming = 61,
+    OverQuota = 62,
 }
 
 pub(super) fn expired_reply() -> Bytes {
     Reply { outcome: Outcome::Expired as i32, ..Reply::default() }.encode_to_vec().into()
 }
 
-/// Whether a reply says that the log may have forgotten an earlier attempt of the append ([`encode_since`]).
+/// Whether a reply says that the log may have forgotten an earlier attempt of the append ([`Conditions::since`]).
 #[must_use]
 pub fn is_expired(reply: &Bytes) -> bool {
     Reply::decode(reply.clone()).is_ok_and(|reply| reply.outcome() == Outcome::Expired)
@@ -147,6 +179,9 @@ pub(super) fn encode_reply(result: &Result<Appended, AppendRefused>) -> Bytes {
         Ok(Appended { index, repeated: true }) => reply(Outcome::Repeated, index, none),
         Err(AppendRefused::BadPrerequisite { last }) => reply(Outcome::BadPrerequisite, LogIndex::ZERO, last),
         Err(AppendRefused::IdTaken { index }) => reply(Outcome::IdTaken, index, none),
+        Err(AppendRefused::Fenced) => reply(Outcome::Fenced, LogIndex::ZERO, none),
+        Err(AppendRefused::Incoming) => reply(Outcome::Incoming, LogIndex::ZERO, none),
+        Err(AppendRefused::OverQuota) => reply(Outcome::OverQuota, LogIndex::ZERO, none),
         Err(AppendRefused::Unknown) => reply(Outcome::Unknown, LogIndex::ZERO, none),
     };
     reply.encode_to_vec().into()
@@ -171,6 +206,9 @@ pub fn decode_reply(reply: &Bytes) -> Result<Result<Appended, AppendRefused>, Ba
         Outcome::Repeated => Ok(Appended { index, repeated: true }),
         Outcome::BadPrerequisite => Err(AppendRefused::BadPrerequisite { last }),
         Outcome::IdTaken => Err(AppendRefused::IdTaken { index }),
+        Outcome::Fenced => Err(AppendRefused::Fenced),
+        Outcome::Incoming => Err(AppendRefused::Incoming),
+        Outcome::OverQuota => Err(AppendRefused::OverQuota),
         Outcome::Unknown | Outcome::Expired => Err(AppendRefused::Unknown),
     })
 }
@@ -184,7 +222,7 @@ mod tests {
         for prerequisite in [None, Some(EntryId::NONE), Some(EntryId(u128::MAX))] {
             let append = Append { id: EntryId(7), prerequisite, data: "x".into() };
             let bytes = append.encode();
-            assert_eq!(Append::decode(&bytes), Some((append, None)));
+            assert_eq!(Append::decode(&bytes), Some((append, Conditions::default())));
             for cut in 0..bytes.len() {
                 assert_ne!(
                     Append::decode(&bytes.slice(..cut)).map(|(a, _)| a.data),
@@ -201,6 +239,9 @@ mod tests {
             Ok(Appended { index: LogIndex(9), repeated: true }),
             Err(AppendRefused::BadPrerequisite { last: EntryId(u128::MAX - 5) }),
             Err(AppendRefused::IdTaken { index: LogIndex(3) }),
+            Err(AppendRefused::Fenced),
+            Err(AppendRefused::Incoming),
+            Err(AppendRefused::OverQuota),
             Err(AppendRefused::Unknown),
         ] {
             assert_eq!(decode_reply(&encode_reply(&result)).expect("decodes"), result);

@@ -11,13 +11,14 @@ use pontoon_node::state_machine::{
 };
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
 
-use super::command::{Append, AppendRefused, Appended, encode_reply, expired_reply};
+use super::command::{Append, AppendRefused, Appended, Conditions, encode_reply, expired_reply};
+use super::control::{Control, Step, used_bytes};
 use super::records::{
     Head, encode_entry, entry_key, fingerprint, id_key, last_id, last_of, remembered_key, split_record,
 };
 use super::snapshot_records::LogRecords;
 use super::state::LogState;
-use super::trim_command::{Remember, Trim};
+use super::trim_command::{Remember, Trim, TrimOutcome};
 use crate::db::{Batch, Table};
 use crate::engine::durable_index::DurableIndex;
 use crate::engine::slots;
@@ -26,7 +27,9 @@ use crate::engine::stop::Stop;
 use crate::engine::{Engine, machine_error};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta};
+use crate::ownership::Ownership;
 
+mod control;
 mod trim;
 
 /// The state machine of a plain replicated log, to which clients append entries. The apply worker owns it;
@@ -37,6 +40,7 @@ pub struct LogMachine {
     slot: u64,
     meta: SlotMeta,
     head: Head,
+    control: Control,
     /// Whether the engine is known to have none of the records that `head` has trimmed or forgotten.
     is_swept: bool,
     /// The id of the last entry, with which prerequisites are compared.
@@ -84,15 +88,16 @@ impl LogMachine {
         let tables = engine.tables();
         let last = last_id(&tables.snapshot(), slot, last_of(&meta))?;
         let head = Head::read(&tables.snapshot(), slot)?;
+        let control = Control::read(&tables.snapshot(), slot)?;
         let shared = LogState::new(engine.clone(), group);
-        shared.publish(last_of(&meta), &head);
-        shared.applied(meta.applied);
+        shared.publish(&meta, &head, &control);
         Ok(Self {
             engine: engine.clone(),
             shared,
             slot,
             meta,
             head,
+            control,
             is_swept: head.through == 0,
             last,
             fresh: HashMap::new(),
@@ -136,20 +141,29 @@ impl LogMachine {
     }
 
     fn execute(&mut self, command: &Bytes, entry: &Committed, writes: &mut Batch) -> Result<Bytes, Stop> {
-        if let Some((append, since)) = Append::decode(command) {
-            if since.is_some_and(|since| since < self.head.forgotten) && self.find(&append)?.is_none() {
-                return Ok(expired_reply());
-            }
-            let result = self.append(append, entry.index, writes)?;
+        let (index, ownership) =
+            (LogIndex(entry.index.0 + self.control.offset), self.control.ownership(false));
+        if let Some((append, Conditions { since, quota_bytes })) = Append::decode(command) {
+            let result = match ownership {
+                Ownership::Incoming(_) => Err(AppendRefused::Incoming),
+                Ownership::Left(_) => Err(AppendRefused::Fenced),
+                Ownership::Serving => {
+                    if since.is_some_and(|since| since < self.head.forgotten) && self.find(&append)?.is_none()
+                    {
+                        return Ok(expired_reply());
+                    }
+                    self.append(append, quota_bytes, index, writes)?
+                }
+            };
             return Ok(if entry.wants_reply { encode_reply(&result) } else { Bytes::new() });
         }
-        let effect = if let Some(trim) = Trim::of(command) {
-            self.commit(writes)?;
-            self.trim(&trim, entry.index, writes)?
-        } else {
-            let remember = Remember::of(command).ok_or(UnknownCommand(entry.index))?;
-            self.commit(writes)?;
-            self.remember(&remember, entry.index, writes)?
+        self.commit(writes)?;
+        let effect = match (Step::of(command), Trim::of(command), Remember::of(command)) {
+            (Some(step), ..) => (self.change_control(step, index, writes), 0),
+            (None, None, None) => return Err(UnknownCommand(entry.index).into()),
+            _ if ownership != Ownership::Serving => (TrimOutcome::NotServed, 0),
+            (_, Some(trim), _) => self.trim(&trim, index, writes)?,
+            (.., Some(remember)) => self.remember(&remember, index, writes)?,
         };
         Ok(self.trim_reply(effect))
     }
@@ -159,14 +173,14 @@ impl LogMachine {
         writes.insert(Table::Meta, slot::meta_key(self.slot), self.meta.encode());
         self.last_commit = self.engine.tables().db.commit(&std::mem::take(writes))?;
         self.fresh.clear();
-        self.shared.applied(self.meta.applied);
-        self.shared.publish(last_of(&self.meta), &self.head);
+        self.shared.publish(&self.meta, &self.head, &self.control);
         Ok(())
     }
 
     fn append(
         &mut self,
         append: Append,
+        quota_bytes: Option<u64>,
         index: LogIndex,
         writes: &mut Batch,
     ) -> Result<Result<Appended, AppendRefused>, StoreError> {
@@ -182,14 +196,21 @@ impl LogMachine {
         if append.prerequisite.is_some_and(|wanted| wanted != self.last) {
             return Ok(Err(AppendRefused::BadPrerequisite { last: self.last }));
         }
-        let record = encode_entry(append.id, &append.data);
-        self.meta.written_bytes += record.len() as u64;
-        self.meta.revision = index.0.cast_signed();
-        writes.insert(Table::History, &entry_key(self.slot, index)[..], record);
-        writes.insert(Table::Index, id_key(self.slot, append.id), index.0.to_be_bytes());
-        self.last = append.id;
+        let bytes = used_bytes(&self.meta, &self.head, &self.control) + append.stored_bytes();
+        if quota_bytes.is_some_and(|quota| bytes > quota) {
+            return Ok(Err(AppendRefused::OverQuota));
+        }
+        self.put_entry(index, append.id, &append.data, writes);
         self.fresh.insert(append.id, (index, append.data));
         Ok(Ok(Appended { index, repeated: false }))
+    }
+
+    fn put_entry(&mut self, index: LogIndex, id: EntryId, data: &[u8], writes: &mut Batch) {
+        let record = encode_entry(id, data);
+        self.meta.written_bytes += record.len() as u64;
+        (self.last, self.meta.revision) = (id, index.0.cast_signed());
+        writes.insert(Table::History, &entry_key(self.slot, index)[..], record);
+        writes.insert(Table::Index, id_key(self.slot, id), index.0.to_be_bytes());
     }
 
     /// Looks up an existing entry with the id of `append`. Returns its index, and whether it has the same
@@ -222,10 +243,10 @@ impl LogMachine {
         let tables = self.engine.tables();
         self.last = last_id(&tables.snapshot(), self.slot, last_of(&self.meta))?;
         self.head = Head::read(&tables.snapshot(), self.slot)?;
+        self.control = Control::read(&tables.snapshot(), self.slot)?;
         self.is_swept = self.head.through == 0;
         self.fresh.clear();
-        self.shared.applied(self.meta.applied);
-        self.shared.publish(last_of(&self.meta), &self.head);
+        self.shared.publish(&self.meta, &self.head, &self.control);
         activated.clear_outdated(&self.engine);
         Ok(())
     }
@@ -238,7 +259,7 @@ impl LogMachine {
         }
         (self.slot, self.meta) = slots::reset_to_empty(&self.engine, self.slot, &self.meta)?;
         (self.last, self.durable) = (EntryId::NONE, DurableIndex::default());
-        (self.head, self.is_swept) = (Head::default(), true);
+        (self.head, self.control, self.is_swept) = (Head::default(), Control::default(), true);
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
         Ok(())
@@ -275,7 +296,7 @@ impl StateMachine for LogMachine {
     }
 
     fn admitted_on_full_disk(&self) -> Admitted {
-        Admitted::Some(Trim::frees_space)
+        Admitted::Some(|command| Trim::frees_space(command) || Step::is_urgent(command))
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {

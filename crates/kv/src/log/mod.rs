@@ -1,7 +1,7 @@
 //! Plain replicated logs: groups that store their entries in commit order.
 //!
-//! An entry has an index, which is its index in the group's Raft log, so there are gaps at new terms and membership
-//! changes. It also has an id that its writer chose. The log checks ids at apply time, when
+//! An entry has an index, which is its index in the group's Raft log plus an offset (`control.rs`), so there are gaps at new
+//! terms and membership changes. It also has an id that its writer chose. The log checks ids at apply time, when
 //! the order of all appends is final:
 //!
 //! - An existing id is not appended again; the response has its index. A writer can therefore retry with the same id,
@@ -16,6 +16,7 @@
 //! `records.rs` describes how a log is stored in a slot of the store's engine.
 
 mod command;
+mod control;
 mod machine;
 mod pinned;
 mod records;
@@ -33,7 +34,8 @@ pub use state::LogState;
 
 /// The items that `crate::internal::log` exports.
 pub(crate) mod internal {
-    pub use super::command::{encode_since, is_expired};
+    pub use super::command::{Conditions, encode_append, is_expired};
+    pub use super::control::{Control, SavedControl, load_command, recovery_raise};
     pub use super::pinned::{PinnedLog, TrimPoint};
     pub use super::records::fingerprint;
     pub use super::state::{pin, position};

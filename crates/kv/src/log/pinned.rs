@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pontoon_raft_core::types::{EntryId, LogIndex};
 
+use super::control::{Control, used_bytes};
 use super::records::{
-    Head, LogEntry, decode_entry, entry_keys, fingerprint, last_id, last_of, remembered_keys,
+    Head, LogEntry, decode_entry, entry_keys, fingerprint, id_key, last_id, last_of, remembered_keys,
     split_remembered,
 };
 use crate::db::{Snapshot, Table};
@@ -41,7 +42,7 @@ pub struct TrimPoint {
     pub through: u64,
     /// The id of that entry.
     pub id: EntryId,
-    /// The Raft index of the trim itself.
+    /// The index of the trim itself.
     pub at: u64,
     /// The size of the user's snapshot, if there is one.
     pub snapshot_bytes: Option<u64>,
@@ -54,6 +55,7 @@ pub struct PinnedLog {
     slot: u64,
     meta: SlotMeta,
     head: Head,
+    control: Control,
     tables: Arc<Tables>,
 }
 
@@ -66,7 +68,8 @@ impl fmt::Debug for PinnedLog {
 impl PinnedLog {
     pub(super) fn new(read_snapshot: ReadSnapshot<'_>) -> Result<Self, StoreError> {
         let ReadSnapshot { tables, snapshot, slot, meta } = read_snapshot;
-        Ok(Self { head: Head::read(&snapshot, slot)?, snapshot, slot, meta, tables: Arc::clone(tables) })
+        let (head, control) = (Head::read(&snapshot, slot)?, Control::read(&snapshot, slot)?);
+        Ok(Self { head, control, snapshot, slot, meta, tables: Arc::clone(tables) })
     }
 
     /// Returns the last trim.
@@ -82,10 +85,46 @@ impl PinnedLog {
         last_of(&self.meta)
     }
 
-    /// Returns the Raft index of the last append or trim.
+    /// Returns the index of the last command that changed the log.
     #[must_use]
     pub fn position(&self) -> u64 {
-        self.last().0.max(self.head.at)
+        self.last().0.max(self.head.at).max(self.control.at)
+    }
+
+    /// Returns the lowest index that the next entry can have.
+    #[must_use]
+    pub fn next_index(&self) -> u64 {
+        self.meta.applied.0 + self.control.offset + 1
+    }
+
+    /// Returns the control record.
+    #[must_use]
+    pub fn control(&self) -> &Control {
+        &self.control
+    }
+
+    /// Returns the index of the last command that fenced, unfenced, raised or opened the log.
+    pub(crate) fn control_changed_at(&self) -> u64 {
+        self.control.at
+    }
+
+    /// Returns whether an entry has this id, or a trimmed entry whose id is remembered.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn knows(&self, id: EntryId) -> Result<bool, StoreError> {
+        Ok(self.snapshot.get(Table::Index, id_key(self.slot, id))?.is_some())
+    }
+
+    /// Returns the bytes of the entries after the index `after`, with their ids.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn bytes_after(&self, after: u64) -> Result<u64, StoreError> {
+        let range = entry_keys(self.slot, after.clamp(self.head.through, self.last().0), u64::MAX);
+        let key_bytes = range.start().len() as u64;
+        let totals = self.snapshot.totals(Table::History, range)?;
+        Ok(totals.bytes - totals.records * key_bytes)
     }
 
     /// Returns the entries from the index `from` that are not trimmed.
@@ -129,9 +168,9 @@ impl PinnedLog {
     /// The engine fails.
     pub fn figures(&self) -> Result<LogFigures, StoreError> {
         let first = self.read(LogIndex::ZERO, 1, 0)?.first().map_or(LogIndex::ZERO, |entry| entry.index);
-        let (last, SlotMeta { applied, written_bytes, .. }) = (self.last(), &self.meta);
+        let (last, bytes) = (self.last(), used_bytes(&self.meta, &self.head, &self.control));
         let last_id = last_id(&self.snapshot, self.slot, last)?;
-        Ok(LogFigures { first, last, last_id, applied: *applied, bytes: *written_bytes })
+        Ok(LogFigures { first, last, last_id, applied: self.meta.applied, bytes })
     }
 
     /// Returns a chunk of the user's snapshot by its number, or `None` after the last one.

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `history` | index, 0 | the entry's id and payload |
 //! | `history` | 0, 0 | the [`Head`], once the log has been trimmed |
+//! | `history` | 0, 60 | the control record (`control.rs`), once the log has been fenced, raised or loaded |
 //! | `history` | 0, area and number | a chunk of a snapshot |
 //! | `index` | id | the index of the entry, trimmed or not |
 //! | `index` | 16 zeros, index, id | the fingerprint of a trimmed entry whose id is remembered |
@@ -70,7 +71,7 @@ pub(super) struct Head {
     id_high: u64,
     #[prost(fixed64, tag = "3")]
     id_low: u64,
-    /// The Raft index of the command that last changed `through` or `snapshot`.
+    /// The index of the command that last changed `through` or `snapshot`.
     #[prost(uint64, tag = "4")]
     pub(super) at: u64,
     /// The ids of the entries up to this index are forgotten.

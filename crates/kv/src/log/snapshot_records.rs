@@ -5,6 +5,7 @@ use std::io;
 use pontoon_raft_core::types::{EntryId, LogIndex};
 use prost::Message as _;
 
+use super::control::{CONTROL_KEY, Control};
 use super::records::{
     Head, entry_key, head_key, id_key, last_of, remembered_key, remembered_keys, split_record,
     split_remembered,
@@ -67,6 +68,8 @@ pub(super) struct LogRecords {
     last: LogIndex,
     /// The index of the last trimmed entry.
     trimmed: LogIndex,
+    /// The difference between the log's indexes and those of Raft.
+    offset: u64,
 }
 
 impl Records for LogRecords {
@@ -83,6 +86,8 @@ impl Records for LogRecords {
                 let sub = frame.key().try_into().map(u32::from_be_bytes).map_err(bad)?;
                 if sub == 0 {
                     self.trimmed = LogIndex(Head::decode(frame.value()).map_err(bad)?.through);
+                } else if sub == CONTROL_KEY {
+                    self.offset = Control::decode(frame.value()).map_err(bad)?.offset;
                 }
                 batch.insert(Table::History, head_key(*slot, sub), frame.value());
                 meta.written_bytes += frame.value().len() as u64;
@@ -100,7 +105,7 @@ impl Records for LogRecords {
             tag => return Err(bad(format_args!("a record of kind {tag} in the snapshot of a log"))),
         }
         let index = LogIndex(frame.key().try_into().map(u64::from_be_bytes).map_err(bad)?);
-        if index <= self.last || index > meta.applied {
+        if index <= self.last || index.0.saturating_sub(self.offset) > meta.applied.0 {
             return Err(bad("entries are not in order"));
         }
         let (id, _) = split_record(frame.value()).map_err(bad)?;
@@ -115,10 +120,14 @@ impl Records for LogRecords {
     }
 
     fn end(&mut self, staged: &mut Staged) -> io::Result<()> {
-        if self.last.max(self.trimmed) != self.promised || self.promised > staged.meta.applied {
+        if self.last.max(self.trimmed) != self.promised
+            || self.promised.0.saturating_sub(self.offset) > staged.meta.applied.0
+        {
             return Err(bad("its last entry is not the one that was announced"));
         }
-        staged.meta.revision = self.promised.0.cast_signed().max(1);
+        if staged.meta.written_bytes > 0 {
+            staged.meta.revision = self.promised.0.cast_signed();
+        }
         Ok(())
     }
 }

@@ -7,13 +7,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 use tokio::sync::watch;
 
+use super::control::{Control, used_bytes};
 use super::pinned::{LogFigures, PinnedLog};
-use super::records::{Head, LogEntry};
+use super::records::{Head, LogEntry, last_of};
 use super::snapshot_records::LogSource;
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::frames::SnapshotEncoder;
 use crate::mvcc::read_snapshot::ReadSnapshot;
+use crate::mvcc::slot::SlotMeta;
+use crate::mvcc::state::{LimitState, Tenant};
+use crate::ownership::Ownership;
 
 /// One log's state on this store. Reads see the locally applied entries; reads and appends never block each other.
 pub struct LogState {
@@ -25,8 +29,12 @@ pub struct LogState {
     withheld_until: AtomicU64,
     /// Publishes the index of the log's last entry.
     last: watch::Sender<LogIndex>,
-    /// The Raft index of the last append or trim.
+    /// The index of the last command that changed the log.
     position: AtomicU64,
+    /// The bytes that count against the quota.
+    used_bytes: AtomicU64,
+    control: watch::Sender<Control>,
+    allowance: LimitState,
     ended: watch::Sender<bool>,
 }
 
@@ -38,7 +46,7 @@ pub fn pin(log: &LogState) -> Result<PinnedLog, StoreError> {
     PinnedLog::new(log.read_snapshot()?)
 }
 
-/// Returns the Raft index of the last command that changed a log: an append or a trim.
+/// Returns the index of the last command that changed a log.
 #[must_use]
 pub fn position(log: &LogState) -> u64 {
     log.position.load(Ordering::Acquire)
@@ -47,6 +55,24 @@ pub fn position(log: &LogState) -> u64 {
 impl fmt::Debug for LogState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LogState").field("group", &self.group).finish_non_exhaustive()
+    }
+}
+
+impl Tenant for LogState {
+    fn group(&self) -> GroupId {
+        self.group
+    }
+
+    fn noun(&self) -> &'static str {
+        "log"
+    }
+
+    fn allowance(&self) -> &LimitState {
+        &self.allowance
+    }
+
+    fn note_delay(&self) {
+        self.engine.tables().db.background().note_delay();
     }
 }
 
@@ -59,12 +85,22 @@ impl LogState {
             withheld_until: AtomicU64::new(0),
             last: watch::Sender::new(LogIndex::ZERO),
             position: AtomicU64::new(0),
+            used_bytes: AtomicU64::new(0),
+            control: watch::Sender::default(),
+            allowance: LimitState::default(),
             ended: watch::Sender::new(false),
         })
     }
 
-    pub(super) fn publish(&self, last: LogIndex, head: &Head) {
-        self.position.store(last.0.max(head.at), Ordering::Release);
+    /// Shows a committed state to other tasks.
+    pub(super) fn publish(&self, meta: &SlotMeta, head: &Head, control: &Control) {
+        let last = last_of(meta);
+        if *self.control.borrow() != *control {
+            self.control.send_replace(control.clone());
+        }
+        self.applied(meta.applied);
+        self.used_bytes.store(used_bytes(meta, head, control), Ordering::Release);
+        self.position.store(last.0.max(head.at).max(control.at), Ordering::Release);
         self.last.send_if_modified(|known| std::mem::replace(known, last) != last);
     }
 
@@ -98,6 +134,27 @@ impl LogState {
     #[must_use]
     pub fn last(&self) -> watch::Receiver<LogIndex> {
         self.last.subscribe()
+    }
+
+    /// Returns a receiver of the control record on this store.
+    #[must_use]
+    pub fn control(&self) -> watch::Receiver<Control> {
+        self.control.subscribe()
+    }
+
+    /// The ownership state, by the locally applied state. `is_announced` tells whether the registry records a source for the log.
+    #[must_use]
+    pub fn ownership(&self, is_announced: impl FnOnce() -> bool) -> Ownership {
+        // This check comes first: a load that begins in between is then seen below.
+        let is_announced = *self.last.borrow() == LogIndex::ZERO && is_announced();
+        let control = self.control.borrow();
+        control.ownership(is_announced && control.source() == 0)
+    }
+
+    /// The bytes that count against the log's quota: those of its entries with their ids, and of its snapshot.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.used_bytes.load(Ordering::Acquire)
     }
 
     /// Returns a receiver that changes when this replica is closed.

@@ -47,14 +47,14 @@ pub struct Remember {
     pub ids: Bytes,
 }
 
-fn encode(kind: u8, command: &impl Message) -> Bytes {
+pub(super) fn encode(kind: u8, command: &impl Message) -> Bytes {
     let mut out = Vec::with_capacity(1 + command.encoded_len());
     out.push(kind);
     command.encode(&mut out).expect("a Vec grows");
     out.into()
 }
 
-fn decode<M: Message + Default>(kind: u8, command: &Bytes) -> Option<M> {
+pub(super) fn decode<M: Message + Default>(kind: u8, command: &Bytes) -> Option<M> {
     (command.first() == Some(&kind)).then(|| M::decode(command.slice(1..)).ok())?
 }
 
@@ -100,7 +100,7 @@ impl Remember {
     }
 }
 
-/// The result of a [`Trim`] or a [`Remember`] command.
+/// The result of any command but an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum TrimOutcome {
@@ -112,11 +112,17 @@ pub enum TrimOutcome {
     TooLate = 2,
     /// The chunk does not continue the current upload.
     Interrupted = 3,
-    /// The log has entries, or the prerequisite does not hold.
+    /// The log has entries, the prerequisite does not hold, or the step does not continue the log's load.
     Occupied = 4,
+    /// The log is fenced, or is being loaded.
+    NotServed = 60,
+    /// An entry that is lost may have had the index.
+    Lost = 61,
+    /// A step of a load is malformed.
+    Invalid = 62,
 }
 
-/// The reply to a [`Trim`] or a [`Remember`] command, with the log's state after it.
+/// The reply to any command but an append, with the log's state after it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct TrimReply {
     /// The result.

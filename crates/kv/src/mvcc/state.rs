@@ -38,8 +38,7 @@ use crate::mvcc::view::{Now, Past};
 use crate::mvcc::writer::steps::StableView;
 use crate::mvcc::{hash, once, txn, writer};
 
-use limits::LimitState;
-pub use limits::{Limited, QuotaPermit};
+pub use limits::{LimitState, Limited, QuotaPermit, Tenant};
 use recent::Recent;
 
 /// One keyspace's state on this store. Reads see the locally applied state; reads and writes never block each other.

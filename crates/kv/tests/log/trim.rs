@@ -1,28 +1,28 @@
 //! Tests trimming: the user's snapshot, remembered ids, restarts and Raft snapshots.
 
 use pontoon_kv::internal::log::{
-    LogExport, REMEMBERED_IDS, Remember, Trim, TrimOutcome, TrimReply, encode_since, fingerprint, is_expired,
-    pin,
+    Conditions, LogExport, REMEMBERED_IDS, Remember, Trim, TrimOutcome, TrimReply, encode_append,
+    fingerprint, is_expired, pin,
 };
 use prost::Message as _;
 
 use super::*;
 
-fn run(machine: &mut LogMachine, command: Option<Bytes>) -> Bytes {
+pub(super) fn run(machine: &mut LogMachine, command: Option<Bytes>) -> Bytes {
     machine.apply(&[entry(machine.applied().0 + 1, command)]).unwrap().remove(0)
 }
 
-fn trim(through: u64, snapshot: Option<&str>) -> Trim {
+pub(super) fn trim(through: u64, snapshot: Option<&str>) -> Trim {
     Trim { through, snapshot: snapshot.map(|text| text.to_owned().into()), ..Trim::default() }
 }
 
 /// Returns the outcome, the last trimmed index, and the number of removed entries.
-fn trimmed(machine: &mut LogMachine, command: Bytes) -> (TrimOutcome, u64, u64) {
+pub(super) fn trimmed(machine: &mut LogMachine, command: Bytes) -> (TrimOutcome, u64, u64) {
     let reply = TrimReply::decode(run(machine, Some(command))).unwrap();
     (reply.outcome(), reply.trimmed, reply.removed)
 }
 
-fn snapshot_of(machine: &LogMachine) -> Option<String> {
+pub(super) fn snapshot_of(machine: &LogMachine) -> Option<String> {
     let log = pin(&machine.state()).unwrap();
     let chunks = (0..u32::MAX).map_while(|number| log.chunk(number).unwrap());
     log.trim().snapshot_bytes.map(|_| String::from_utf8(chunks.flatten().collect()).unwrap())
@@ -34,7 +34,7 @@ fn image(machine: &mut LogMachine) -> Vec<Bytes> {
 }
 
 /// Gives `to` the state of `from` by a Raft snapshot, and checks that both then produce the same one.
-fn transfer(from: &mut LogMachine, to: &mut LogMachine) {
+pub(super) fn transfer(from: &mut LogMachine, to: &mut LogMachine) {
     let (chunks, mut sink) = (image(from), to.stage(from.applied()).unwrap());
     chunks.iter().for_each(|chunk| sink.write(chunk.clone()).unwrap());
     sink.finish().unwrap();
@@ -122,7 +122,10 @@ fn the_remembered_ids_are_bounded() {
     // The last entry follows two trims, and one of them lies among the remembered entries.
     let oldest = 3 * ROUND + 2 - REMEMBERED_IDS as u64;
     let retry = |id: u64, since| {
-        Some(encode_since(&Append { id: EntryId(id.into()), prerequisite: None, data: "x".into() }, since))
+        Some(encode_append(
+            &Append { id: EntryId(id.into()), prerequisite: None, data: "x".into() },
+            Conditions { since, quota_bytes: None },
+        ))
     };
     for machine in [&mut machine, &mut follower] {
         let repeated = Ok(Appended { index: LogIndex(oldest), repeated: true });

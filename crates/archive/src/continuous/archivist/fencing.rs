@@ -1,6 +1,6 @@
-//! The primary's side of a promotion: it stops the keyspaces that the bucket's fence names.
+//! The primary's side of a promotion: it stops the keyspaces and logs that the bucket's fence names.
 //!
-//! Each leader replicates the fence through its keyspace's log. Its next upload carries the fence's id, which tells the standby
+//! Each leader replicates the fence through its group's Raft log. Its next upload carries the fence's id, which tells the standby
 //! that no write follows.
 
 use std::collections::{BTreeSet, HashMap};
@@ -19,6 +19,7 @@ use pontoon_raft_core::types::GroupId;
 
 use super::peers::Peers;
 use super::{Archivist, AskHealth, millis};
+use crate::continuous::source::Source;
 use crate::format::catalogue::Catalogue;
 use crate::format::fence::{Fence, Ownership};
 use crate::format::heartbeat::{Heartbeat, HeartbeatWriter};
@@ -51,7 +52,7 @@ impl Archivist {
         let mut stopped = BTreeSet::new();
         let mut writer = HeartbeatWriter::default();
         loop {
-            let (known, fenced) = (ownership.current(), self.fenced_keyspaces());
+            let (known, fenced) = (ownership.current(), self.fenced_groups());
             // Ignore errors of the bucket: the uploads report them.
             let is_fresh = ownership.read(bucket).await.is_ok();
             let fence = ownership.current();
@@ -84,15 +85,15 @@ impl Archivist {
         }
     }
 
-    /// Tells the standby which incoming keyspaces its fence has stopped. `written` has the confirmations that the bucket has.
+    /// Tells the standby which incoming groups its fence has stopped. `written` has the confirmations that the bucket has.
     async fn confirm_incoming(&self, bucket: &Bucket, written: &mut BTreeSet<Confirmation>) {
         let registry = Arc::clone(&self.registry.borrow());
-        for keyspace in self.engine.keyspaces() {
-            let group = keyspace.group();
-            // The fence is read first. A keyspace that is incoming after that has not been opened before it.
-            if let Some(confirmation) = keyspace.standby_fence().map(|fence| (fence, group.0))
+        for replica in self.replicas() {
+            let group = replica.group();
+            // The fence is read first. A group that is incoming after that has not been opened before it.
+            if let Some(confirmation) = replica.standby_fence().map(|fence| (fence, group.0))
                 && self.node.leads(group)
-                && keyspace.ownership(|| registry.restore_source(group.0).is_some()).is_incoming()
+                && replica.ownership(&registry).is_incoming()
                 && !written.contains(&confirmation)
                 && incoming::write(bucket, confirmation).await.is_ok()
             {
@@ -101,11 +102,23 @@ impl Archivist {
         }
     }
 
-    fn fenced_keyspaces(&self) -> HashMap<GroupId, u64> {
-        self.engine.keyspaces().into_iter().filter_map(|it| Some((it.group(), it.standby_fence()?))).collect()
+    /// Returns the local replicas that can be fenced. Logs can be from the cluster version 0.5.
+    fn replicas(&self) -> Vec<Source> {
+        let has_0_5 = self.registry.borrow().version() >= ClusterVersion::V0_5;
+        let logs = if has_0_5 { self.directory.logs() } else { Vec::new() };
+        self.engine
+            .keyspaces()
+            .into_iter()
+            .map(Source::Keyspace)
+            .chain(logs.into_iter().map(Source::Log))
+            .collect()
     }
 
-    /// Applies a record to the keyspaces that this store leads. `outdated` has the fences that were applied before the record
+    fn fenced_groups(&self) -> HashMap<GroupId, u64> {
+        self.replicas().into_iter().filter_map(|it| Some((it.group(), it.standby_fence()?))).collect()
+    }
+
+    /// Applies a record to the groups that this store leads. `outdated` has the fences that were applied before the record
     /// was read. Only those are lifted, because another store may have applied any other one from a newer record.
     async fn apply_fence(&self, fence: &Fence, outdated: HashMap<GroupId, u64>) {
         let registry = Arc::clone(&self.registry.borrow());
@@ -124,28 +137,29 @@ impl Archivist {
         }
         let (mut due, mut blocked) = (Vec::new(), None);
         let has_0_4 = self.node.require(&registry, ClusterVersion::V0_4).is_ok();
-        for keyspace in self.engine.keyspaces() {
-            let (group, is_loading) = (keyspace.group(), keyspace.unfinished_restore().is_some());
+        for replica in self.replicas() {
+            let (group, is_loading) = (replica.group(), replica.is_loading());
+            let raises_term = has_0_4 && matches!(replica, Source::Keyspace(_));
             if !self.node.leads(group) || (is_loading && !has_0_4) {
                 continue;
             }
             let (mut wanted, mut commands) = (wanted(group), Vec::new());
             if let Some(raise) = fence.raises.get(&group.0).filter(|_| !is_loading)
-                && let Some(command) = keyspace.raise_command(raise.id, raise.by)
+                && let Some(command) = replica.raise_command(raise.id, raise.by)
             {
-                // The keyspace stays fenced until its revision is raised.
-                wanted = wanted.or_else(|| keyspace.standby_fence()).or(Some(raise.id));
+                // The group stays fenced until its revision or index is raised.
+                wanted = wanted.or_else(|| replica.standby_fence()).or(Some(raise.id));
                 match self.node.require(&registry, ClusterVersion::V0_3) {
                     Ok(()) => commands
-                        .extend(has_0_4.then(Keyspace::raise_term_command).into_iter().chain([command])),
+                        .extend(raises_term.then(Keyspace::raise_term_command).into_iter().chain([command])),
                     Err(lacking) => blocked = Some(lacking),
                 }
             }
-            let applied = keyspace.standby_fence();
+            let applied = replica.standby_fence();
             if applied.is_none() && wanted.is_some()
                 || applied.is_some() && applied == outdated.get(&group).copied()
             {
-                commands.extend(keyspace.fence_commands(wanted));
+                commands.extend(replica.fence_commands(wanted));
             }
             if !commands.is_empty() {
                 due.push((group, commands));

@@ -143,9 +143,12 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
 
     // If the target cluster's copy of a log or keyspace conflicts with the backup, the restore reports that and
     // leaves the copy unchanged.
-    done(&other, &["log", "append", "orders", "one more"]);
+    let orders = done(&other, &["log", "describe", "orders"]);
+    done(&other, &["log", "delete", "orders", "--id", orders["id"].as_str().expect("an id")]);
+    done(&other, &["log", "create", "orders"]);
+    done(&other, &["log", "append", "orders", "another"]);
     let (code, _, error) = run(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
-    assert!(code == Some(1) && error.contains("log orders") && error.contains("more entries"), "{error}");
+    assert!(code == Some(1) && error.contains("log orders") && error.contains("entries differ"), "{error}");
     let tenant = done(&other, &["keyspace", "describe", "tenant"]);
     done(&other, &["keyspace", "delete", "tenant", "--id", tenant["id"].as_str().expect("an id")]);
     done(&other, &["keyspace", "create", "tenant"]);

@@ -89,6 +89,12 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     all_there(&cluster, &[2], &acknowledged).await;
     assert!(cluster.keys(2, "default").put("after", "1").await > 1_000_000_000, "no revision is reused");
     cluster.offline_cli().json(&["log", "append", "events", "after", "--endpoints", &endpoint]);
+    let from = |skipped: u64| (read["entries"][0]["index"].as_u64().expect("an index") + skipped).to_string();
+    assert_eq!(
+        cluster.cli(2).done(&["log", "read", "events", "--from", &from(1)])["entries"][0]["data"],
+        "after"
+    );
+    cluster.cli(2).refused(&["log", "read", "events", "--from", &from(2)], "may be lost");
     let history = cluster.offline_cli().json(&["recover", "history", "--endpoints", &endpoint]);
     let record = &history["recoveries"][0];
     assert_eq!((&record["note"], &record["lost"]), (&"the rack burnt".into(), &plan["lost"]));

@@ -44,7 +44,7 @@ impl LogMachine {
         reply.encode_to_vec().into()
     }
 
-    /// Applies the command at the Raft index `index`. The engine must have all earlier writes.
+    /// Applies the command with the index `index`. The engine must have all earlier writes.
     pub(super) fn trim(
         &mut self,
         trim: &Trim,
@@ -52,6 +52,10 @@ impl LogMachine {
         writes: &mut Batch,
     ) -> Result<Effect, StoreError> {
         use TrimOutcome::{Done, Interrupted, NoSuchEntry, TooLate};
+        // The caller's state includes lost entries, so it must not replace those that are left.
+        if trim.through > self.head.through && self.control.lost_at(trim.through).is_some() {
+            return Ok((TrimOutcome::Lost, 0));
+        }
         if trim.through > last_of(&self.meta).0 {
             return Ok((NoSuchEntry, 0));
         }
@@ -167,7 +171,7 @@ impl LogMachine {
         Ok(oldest_kept - 1)
     }
 
-    fn add_chunk(&mut self, blob: &mut Blob, chunk: &[u8], writes: &mut Batch) {
+    pub(super) fn add_chunk(&mut self, blob: &mut Blob, chunk: &[u8], writes: &mut Batch) {
         if !chunk.is_empty() {
             writes.insert(Table::History, blob.key(self.slot, blob.chunks), chunk);
             blob.chunks += 1;
@@ -188,7 +192,7 @@ impl LogMachine {
         }
     }
 
-    fn put_head(&mut self, head: Head, writes: &mut Batch) {
+    pub(super) fn put_head(&mut self, head: Head, writes: &mut Batch) {
         let record = head.encode_to_vec();
         self.meta.written_bytes =
             self.meta.written_bytes + record.len() as u64 - self.head.encoded_len() as u64;

@@ -1,4 +1,4 @@
-//! A keyspace's rate limits and quotas on one store, and its usage of them.
+//! The rate limits and quotas of a keyspace or a log on one store, and its usage of them.
 //!
 //! Most keyspaces have no limits of their own. Their requests check one flag, and only their watchers are counted.
 
@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::v1::{KeyspaceLimits, ServiceClass};
+use pontoon_raft_core::types::GroupId;
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -82,6 +83,8 @@ fn refusal(message: String, after: Duration) -> Status {
 /// The limits and token buckets of a keyspace that has limits.
 #[derive(Debug)]
 pub struct Limited {
+    /// The kind of group, for error messages.
+    noun: &'static str,
     limits: KeyspaceLimits,
     requests: Option<Arc<Mutex<TokenBucket>>>,
     bytes: Option<Arc<Mutex<TokenBucket>>>,
@@ -96,6 +99,7 @@ impl Limited {
             Some(Arc::new(Mutex::new(TokenBucket::new(rate, burst, now))))
         };
         Self {
+            noun: "keyspace",
             limits,
             requests: bucket(limits.requests_per_second, limits.requests_burst),
             bytes: bucket(limits.bytes_per_second, limits.bytes_burst),
@@ -179,7 +183,7 @@ impl Limited {
             let rate = self.limits.bytes_per_second();
             return Err(self.refuse(
                 FailureCause::RateLimit,
-                format!("pontoon: the keyspace is over its limit of {rate} bytes a second"),
+                format!("pontoon: the {} is over its limit of {rate} bytes a second", self.noun),
                 after,
             ));
         }
@@ -187,7 +191,8 @@ impl Limited {
             let mut bucket = lock(bucket);
             if let Err(after) = bucket.has(1.0, now) {
                 let rate = self.limits.requests_per_second();
-                let message = format!("pontoon: the keyspace is over its limit of {rate} requests a second");
+                let message =
+                    format!("pontoon: the {} is over its limit of {rate} requests a second", self.noun);
                 return Err(self.refuse(FailureCause::RateLimit, message, after));
             }
             bucket.take(1.0);
@@ -209,9 +214,9 @@ impl Limited {
     }
 }
 
-/// The limits and usage of one keyspace on this store.
+/// The limits and usage of one keyspace or log on this store.
 #[derive(Debug, Default)]
-pub(crate) struct LimitState {
+pub struct LimitState {
     /// Whether the keyspace's long reads run on the low-priority thread. Fair queueing sets this for a
     /// keyspace whose scans compete with other keyspaces.
     is_low_priority: AtomicBool,
@@ -254,44 +259,49 @@ impl Drop for QuotaPermit {
     }
 }
 
-impl Keyspace {
-    /// The keyspace's limits, if it has any.
-    #[must_use]
-    pub fn limited(&self) -> Option<Arc<Limited>> {
-        if !self.allowance.is_limited.load(Ordering::Relaxed) {
+/// The local replica of a keyspace or a log, as admission control sees it.
+pub trait Tenant: std::fmt::Debug + Send + Sync {
+    /// The Raft group.
+    fn group(&self) -> GroupId;
+
+    /// `keyspace` or `log`.
+    fn noun(&self) -> &'static str;
+
+    /// The state behind the provided methods.
+    fn allowance(&self) -> &LimitState;
+
+    /// Tells the store's load signal that a request of this tenant has to wait for others.
+    fn note_delay(&self);
+
+    /// The tenant's limits, if it has any.
+    fn limited(&self) -> Option<Arc<Limited>> {
+        if !self.allowance().is_limited.load(Ordering::Relaxed) {
             return None;
         }
-        self.allowance.limited.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.allowance().limited.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the keyspace's limits. `limits.record_authors` also sets whether each write is stored with the
+    /// Sets the tenant's limits. `limits.record_authors` also sets whether each write is stored with the
     /// client's identity and the time. Existing usage may stay above a lowered limit.
-    pub fn set_limits(&self, limits: Option<KeyspaceLimits>) {
+    fn set_limits(&self, limits: Option<KeyspaceLimits>) {
         let mut limits = limits.unwrap_or_default();
         // Store `record_authors` separately. Left in `limits`, it would count as a limit.
-        self.allowance.records_authors.store(limits.record_authors.take() == Some(true), Ordering::Relaxed);
+        self.allowance().records_authors.store(limits.record_authors.take() == Some(true), Ordering::Relaxed);
         if self.limited().map(|limited| limited.limits).unwrap_or_default() == limits {
             return;
         }
-        let mut current = self.allowance.limited.write().unwrap_or_else(PoisonError::into_inner);
-        let mut limited = Limited::new(limits, Instant::now());
+        let mut current = self.allowance().limited.write().unwrap_or_else(PoisonError::into_inner);
+        let mut limited = Limited { noun: self.noun(), ..Limited::new(limits, Instant::now()) };
         if let Some(before) = current.as_deref() {
             limited.refused = Arc::clone(&before.refused);
             limited.elsewhere = Arc::clone(&before.elsewhere);
         }
         *current = (limits != KeyspaceLimits::default()).then(|| Arc::new(limited));
-        self.allowance.is_limited.store(current.is_some(), Ordering::Relaxed);
+        self.allowance().is_limited.store(current.is_some(), Ordering::Relaxed);
     }
 
-    /// Whether writes that are proposed through this store record the client's identity and the time.
-    #[must_use]
-    pub fn records_authors(&self) -> bool {
-        self.allowance.records_authors.load(Ordering::Relaxed)
-    }
-
-    /// The keyspace's weight in fair queueing, relative to other keyspaces.
-    #[must_use]
-    pub fn weight(&self) -> u32 {
+    /// The tenant's weight in fair queueing, relative to other tenants.
+    fn weight(&self) -> u32 {
         match self.limited().map(|limited| limited.limits.class()) {
             Some(ServiceClass::Gold) => 16,
             Some(ServiceClass::Background) => 1,
@@ -299,22 +309,49 @@ impl Keyspace {
         }
     }
 
-    /// Tells the store's load signal that a request of this keyspace has to wait for others.
-    #[doc(hidden)]
-    pub fn note_delay(&self) {
+    /// Selects whether the tenant's long reads run on the low-priority thread.
+    fn set_low_priority(&self, is_low: bool) {
+        if self.allowance().is_low_priority.load(Ordering::Relaxed) != is_low {
+            self.allowance().is_low_priority.store(is_low, Ordering::Relaxed);
+        }
+    }
+
+    /// The load that the tenant's clients put on this store. Rates are measured only while the tenant has limits.
+    fn demand(&self, now: Instant) -> Demand {
+        let (requests, bytes) = self.limited().map_or((0, 0), |limited| limited.elsewhere.rates(now));
+        let count = |what| self.allowance().count(what).load(Ordering::Relaxed) as u64;
+        Demand { requests, bytes, watches: count(Counted::Watch), connections: count(Counted::Connection) }
+    }
+}
+
+impl Tenant for Keyspace {
+    fn group(&self) -> GroupId {
+        Self::group(self)
+    }
+
+    fn noun(&self) -> &'static str {
+        "keyspace"
+    }
+
+    fn allowance(&self) -> &LimitState {
+        &self.allowance
+    }
+
+    fn note_delay(&self) {
         self.tables.db.background().note_delay();
+    }
+}
+
+impl Keyspace {
+    /// Whether writes that are proposed through this store record the client's identity and the time.
+    #[must_use]
+    pub fn records_authors(&self) -> bool {
+        self.allowance.records_authors.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_skipped_progress(&self) {
         self.tables.skipped_progress.fetch_add(1, Ordering::Relaxed);
         self.note_delay();
-    }
-
-    /// Selects whether the keyspace's long reads run on the low-priority thread.
-    pub fn set_low_priority(&self, is_low: bool) {
-        if self.allowance.is_low_priority.load(Ordering::Relaxed) != is_low {
-            self.allowance.is_low_priority.store(is_low, Ordering::Relaxed);
-        }
     }
 
     pub(crate) fn reads_at_low_priority(&self) -> bool {
@@ -385,15 +422,6 @@ impl Keyspace {
     pub(crate) fn admit_lease(&self) -> Result<(), Status> {
         let Some(limited) = self.limited() else { return Ok(()) };
         limited.admit_one("leases", self.lease_count() as u64, limited.limits.leases)
-    }
-
-    /// The load that the keyspace's clients put on this store. Rates are measured only while the keyspace has
-    /// limits.
-    #[must_use]
-    pub fn demand(&self, now: Instant) -> Demand {
-        let (requests, bytes) = self.limited().map_or((0, 0), |limited| limited.elsewhere.rates(now));
-        let (watches, connections) = (self.watch_count() as u64, self.connection_count() as u64);
-        Demand { requests, bytes, watches, connections }
     }
 
     /// The number of the keyspace's leases.
