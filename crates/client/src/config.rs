@@ -50,7 +50,7 @@ pub struct Config {
     pub retry_unknown_writes: bool,
     /// Maximum size of a response. Default: 64 MiB.
     pub response_bytes_max: usize,
-    /// TLS settings for store addresses with an `https` URI. Default: none.
+    /// TLS settings for all store addresses, none of which may then be an `http` URI. Default: none.
     pub tls: Option<ClientTlsConfig>,
 }
 
@@ -88,12 +88,17 @@ impl Config {
 
     fn endpoint(&self, remote: &str) -> Result<Endpoint, ConfigError> {
         let bad = |source| ConfigError::Remote { remote: remote.to_owned(), source };
-        let uri = if remote.contains("://") { remote.to_owned() } else { format!("http://{remote}") };
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let uri = if remote.contains("://") { remote.to_owned() } else { format!("{scheme}://{remote}") };
         let mut endpoint = Endpoint::from_shared(uri).map_err(bad)?;
         if endpoint.uri().port_u16().is_none() {
             return Err(ConfigError::Port { remote: remote.to_owned() });
         }
         if let Some(tls) = &self.tls {
+            // tonic ignores its TLS settings for any other scheme.
+            if endpoint.uri().scheme_str() != Some("https") {
+                return Err(ConfigError::Plaintext { remote: remote.to_owned() });
+            }
             endpoint = endpoint.tls_config(tls.clone()).map_err(bad)?;
         }
         // Use flow-control windows of several MiB. With the HTTP/2 default of 64 KiB, a large response needs
@@ -126,6 +131,14 @@ mod tests {
         let mut config = Config::new(["a:1"]);
         config.channels_per_store = 0;
         assert!(matches!(config.endpoints(), Err(ConfigError::Channels { channels: 0, .. })));
+    }
+
+    #[test]
+    fn no_remote_is_plaintext_if_tls_is_set() {
+        let endpoints =
+            |remote| Config { tls: Some(ClientTlsConfig::new()), ..Config::new([remote]) }.endpoints();
+        assert_eq!(endpoints("a:1").unwrap()[0].uri().scheme_str(), Some("https"));
+        assert!(matches!(endpoints("http://a:1"), Err(ConfigError::Plaintext { .. })));
     }
 
     #[test]

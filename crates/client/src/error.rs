@@ -26,6 +26,12 @@ pub enum ConfigError {
         /// The address without a port, as configured.
         remote: String,
     },
+    /// `Config::tls` is set, but a store address asks for plaintext.
+    #[error("remote {remote:?} would not use the TLS settings: write HOST:PORT or an https URI")]
+    Plaintext {
+        /// The address, as configured.
+        remote: String,
+    },
     /// The configured number of connections per store (`channels_per_store`) is out of bounds.
     #[error("{channels} channels per store: the number must be from 1 to {max}")]
     Channels {

@@ -35,8 +35,8 @@ pub struct ClientTls(pub(crate) Arc<Client>);
 pub(crate) struct Client {
     pub(crate) authority: PathBuf,
     pub(crate) check: SharedCheck,
-    certificate: Option<Certificate>,
-    policy: TlsPolicy,
+    pub(crate) certificate: Option<Certificate>,
+    pub(crate) policy: TlsPolicy,
     pub(crate) now: ArcSwap<ClientConfig>,
 }
 

@@ -265,6 +265,20 @@ impl ServerTls {
     }
 }
 
+impl ClientTls {
+    /// Loads the [peer listener](ServerTls::for_peers) that matches this dialer: it presents the same certificate, and requires
+    /// one from the same CA.
+    ///
+    /// # Errors
+    /// The dialer has no certificate, or a file is unreadable or invalid.
+    pub fn peer_listener(&self) -> Result<ServerTls, TlsError> {
+        let (authority, policy) = (&self.0.authority, self.0.policy.clone());
+        let missing = || file_error(authority, "is configured without a certificate, which a listener needs");
+        let certificate = self.0.certificate.clone().ok_or_else(missing)?;
+        Ok(ServerTls::load_with(certificate, Some(authority.clone()), policy)?.for_peers())
+    }
+}
+
 /// Makes a listener also yield plaintext connections, which are not authenticated. The caller must tell them apart by
 /// [`ConnectionInfo::encrypted`](crate::ConnectionInfo::encrypted).
 #[must_use]

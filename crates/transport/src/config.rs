@@ -23,10 +23,13 @@ pub struct TransportConfig {
     /// The election timer in milliseconds, which determines the keep-alive interval. Default 1000;
     /// `Transport::set_election_timer` changes it at run time.
     pub election_timer_ms: u64,
-    /// Enables mutual TLS for outbound connections: this store presents its certificate and trusts only the
-    /// configured CA. Default: plaintext. The peer listener must be configured to match
-    /// (`pontoon_tls::accept`).
+    /// Enables mutual TLS: this store presents its certificate, trusts only the configured CA, and refuses peers that connect in
+    /// plaintext. [`Transport::serve`](crate::Transport::serve) listens with the same files. A server of your own must take its
+    /// connections from `pontoon_tls::accept`. Default: plaintext.
     pub tls: Option<ClientTls>,
+    /// Lets [`Transport::serve`](crate::Transport::serve) accept peers on other machines without `tls`. Any host that can
+    /// connect can then impersonate a peer. Default: `false`.
+    pub allow_plaintext: bool,
     /// Limits on queues, frames and snapshots.
     pub limits: Limits,
 }
@@ -42,6 +45,7 @@ impl TransportConfig {
             identity: None,
             election_timer_ms: 1000,
             tls: None,
+            allow_plaintext: false,
             limits: Limits::default(),
         }
     }

@@ -4,6 +4,7 @@
 pub(crate) mod acceptor;
 pub(crate) mod credit_book;
 pub(crate) mod handshake;
+pub(crate) mod listener;
 pub(crate) mod reassembly;
 pub(crate) mod receive;
 pub(crate) mod receive_budget;

@@ -86,7 +86,7 @@
 //! | `send_queue.rs` | one lane's queue and its loss reports; `waiting.rs` schedules groups, and `large.rs` fragments messages |
 //! | `heartbeats.rs` | coalesced heartbeats and acknowledgements |
 //! | `outbound/` | the dialling side: one lane and its task, name lookups, connecting, and building frames from the queue |
-//! | `inbound/` | the accepting side: the gRPC service, the handshake, reading frames, reassembly, and the receive budget with its credits |
+//! | `inbound/` | the accepting side: the listener, the gRPC service, the handshake, reading frames, reassembly, and the receive budget with its credits |
 //! | `snapshot/`, `snapshot_io.rs` | snapshot transfer on a separate connection |
 //! | `calls.rs` | request and response calls between hosts, on connections of their own |
 //! | `tunnel.rs` | connections for the host's gRPC calls |

@@ -27,8 +27,9 @@ use crate::error::{NotQueued, QueueFull};
 use crate::heartbeats::{self, Beat};
 use crate::inbound::acceptor::Acceptor;
 use crate::inbound::credit_book::CreditBook;
+use crate::inbound::listener;
 use crate::inbound::receive_budget::ReceiveBudget;
-use crate::inbound::service::{PeerService, incoming, server_builder};
+use crate::inbound::service::PeerService;
 use crate::link_reports::LinkReport;
 use crate::outbound::lane::{OutboundLane, lock};
 use crate::outbound::lane_task;
@@ -300,13 +301,15 @@ impl Transport {
         self.shared.features.fetch_or(features, Ordering::Relaxed);
     }
 
-    /// Accepts the peers' plaintext connections on `listener` until [`Self::shutdown`]. With TLS or other gRPC services,
-    /// serve [`Self::peer_service`] yourself.
+    /// Accepts the peers' connections on `listener` until [`Self::shutdown`]. With other gRPC services, serve
+    /// [`Self::peer_service`] yourself.
+    ///
+    /// With [`TransportConfig::tls`], the listener requires mutual TLS, and changed certificate files are reloaded. If those files
+    /// cannot serve a listener, the call logs an error and closes the socket. Without TLS, peers on other machines are refused
+    /// unless [`TransportConfig::allow_plaintext`] is set.
     #[inline] // Only a program that calls it compiles this instance of the gRPC server.
     pub fn serve(&self, listener: TcpListener) {
-        let server = server_builder().add_service(self.peer_service());
-        let serving = server
-            .serve_with_incoming_shutdown(incoming(listener), self.shared.stop.clone().cancelled_owned());
+        let serving = listener::serve(Arc::clone(&self.shared), listener);
         self.shared.handle.spawn(async {
             if let Err(error) = serving.await {
                 tracing::error!(%error, "the peer listener has failed");
@@ -315,8 +318,9 @@ impl Transport {
     }
 
     /// Returns the gRPC service for the peer listener. Serve it with
-    /// [`server_builder`] and [`incoming`], which apply the settings
-    /// that peer connections need.
+    /// [`server_builder`](crate::server_builder) and [`incoming`](crate::incoming), which apply the settings
+    /// that peer connections need. With [`TransportConfig::tls`], use `pontoon_tls::accept` instead of `incoming`, because
+    /// the service then refuses all other connections.
     #[must_use]
     pub fn peer_service(&self) -> PeerService {
         PeerService::new(Arc::clone(&self.shared))

@@ -51,6 +51,7 @@ pub fn server_builder() -> Server {
 pub struct PeerService {
     shared: Arc<Shared>,
     rest: PeerServer<Calls>,
+    is_loopback_only: bool,
 }
 
 impl fmt::Debug for PeerService {
@@ -63,7 +64,29 @@ impl PeerService {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         let rest =
             PeerServer::new(Calls { shared: Arc::clone(&shared) }).max_decoding_message_size(FRAME_BYTES_MAX);
-        Self { shared, rest }
+        Self { shared, rest, is_loopback_only: false }
+    }
+
+    pub(crate) fn for_loopback_only(self) -> Self {
+        Self { is_loopback_only: true, ..self }
+    }
+
+    /// Returns the reason why a request's connection may not act as a peer.
+    fn refusal(&self, extensions: &http::Extensions) -> Option<&'static str> {
+        #[cfg(feature = "tls")]
+        if self.shared.config.tls.is_some()
+            && !extensions.get::<pontoon_tls::ConnectionInfo>().is_some_and(|connection| connection.encrypted)
+        {
+            return Some(
+                "the store has `TransportConfig::tls`, and this connection is plaintext; dial it with TLS, and serve it with \
+                 `Transport::serve` or `pontoon_tls::accept`",
+            );
+        }
+        let is_loopback = || remote(extensions).is_some_and(|address| address.to_canonical().is_loopback());
+        (self.is_loopback_only && !is_loopback()).then_some(
+            "the store accepts plaintext only on loopback; set `TransportConfig::tls`, or `TransportConfig::allow_plaintext` on \
+             a trusted network",
+        )
     }
 }
 
@@ -83,6 +106,12 @@ impl Service<http::Request<Body>> for PeerService {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        if let Some(reason) = self.refusal(request.extensions()) {
+            if let Some(left_out) = self.shared.acceptor.refusals.allow() {
+                tracing::warn!(remote = ?remote(request.extensions()), reason, left_out, "refused a peer");
+            }
+            return Box::pin(std::future::ready(Ok(Status::permission_denied(reason).into_http())));
+        }
         if request.uri().path() != "/pontoon.peer.v1.Peer/Lane" {
             return self.rest.call(request);
         }
@@ -151,5 +180,29 @@ impl Peer for Calls {
         let (shared, frames) = (Arc::clone(&self.shared), request.into_inner());
         let received = tokio::spawn(async move { snapshot::receive::run(&shared, frames).await }).await;
         received.map(Response::new).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_raft_core::types::StoreId;
+    use tokio::runtime::Handle;
+
+    use super::*;
+    use crate::{Event, Transport, TransportConfig};
+
+    #[tokio::test]
+    async fn a_listener_without_tls_refuses_other_machines() {
+        let (inbox, _events) = tokio::sync::mpsc::unbounded_channel::<Event>();
+        let (config, no_entries) = (TransportConfig::new(7, StoreId(1), "one"), |_, _, _, _, _| None);
+        let transport = Transport::start(config, Arc::new(inbox), Arc::new(no_entries), Handle::current());
+        let service = transport.peer_service().for_loopback_only();
+        for (remote, is_refused) in
+            [("127.0.0.1:1", false), ("[::ffff:127.0.0.1]:1", false), ("192.0.2.1:1", true)]
+        {
+            let mut extensions = http::Extensions::new();
+            extensions.insert(TcpConnectInfo { local_addr: None, remote_addr: remote.parse().ok() });
+            assert_eq!(service.refusal(&extensions).is_some(), is_refused, "{remote}");
+        }
     }
 }
