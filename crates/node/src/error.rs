@@ -149,21 +149,38 @@ impl ProposeError {
             Self::Stopped { .. } => CommandStatus::Shutdown,
         }
     }
+}
 
+impl ProposeIfError {
     /// Converts a rejection by the leader's store into the caller's error.
     pub(crate) fn refused(outcome: ProposalOutcome) -> Self {
-        match outcome {
-            ProposalOutcome::NoSpace { what } => Self::NoSpace { what: what.into() },
+        Self::Propose(match outcome {
+            ProposalOutcome::BadPrerequisite => return Self::BadPrerequisite,
+            ProposalOutcome::NoSpace { what } => ProposeError::NoSpace { what: what.into() },
             ProposalOutcome::Overloaded => {
-                Self::Overloaded { what: "the leader's budget of uncommitted bytes" }
+                ProposeError::Overloaded { what: "the leader's budget of uncommitted bytes" }
             }
-            ProposalOutcome::Failed { .. } => Self::Stopped { reason: StopReason::LeaderRefuses },
+            ProposalOutcome::Failed { .. } => ProposeError::Stopped { reason: StopReason::LeaderRefuses },
             // The remaining outcomes are not final rejections. Map each to the error that the caller would
             // get if it stopped waiting now.
-            ProposalOutcome::NotLeader { .. } | ProposalOutcome::NotSent => Self::NoLeader,
-            ProposalOutcome::Accepted { .. } | ProposalOutcome::InProgress => Self::TimedOut,
-        }
+            ProposalOutcome::NotLeader { .. } | ProposalOutcome::NotSent => ProposeError::NoLeader,
+            ProposalOutcome::Accepted { .. } | ProposalOutcome::InProgress => ProposeError::TimedOut,
+        })
     }
+}
+
+/// [`Node::propose_if`](crate::Node::propose_if) returned no reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProposeIfError {
+    /// The log has a command after the prerequisite. Nothing was proposed.
+    #[error(
+        "the group has a command after the prerequisite; read the state again, and retry if the command still applies"
+    )]
+    BadPrerequisite,
+    /// The node rejected the command for another reason, or does not know its outcome.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
 }
 
 /// A linearizable read cannot be served.
@@ -401,7 +418,8 @@ mod tests {
             let mut attempt = Attempt::default();
             attempt.forwarded(Term(3));
             assert_eq!(attempt.on_response(Term(3), status), heard, "{outcome:?}");
-            let told = ProposeError::refused(outcome).status();
+            let ProposeIfError::Propose(told) = ProposeIfError::refused(outcome) else { panic!("{status}") };
+            let told = told.status();
             if let AttemptOutcome::End(status) = heard {
                 assert_eq!(told, status);
             }

@@ -33,7 +33,7 @@ use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
 use crate::elections::first_elections::RequestedGroups;
-use crate::error::{ProposeError, ReadError, ReplicaProblem, StopReason};
+use crate::error::{ProposeError, ProposeIfError, ReadError, ReplicaProblem, StopReason};
 use crate::failure::{Failures, FailuresForbidden, Injection};
 use crate::flow::{Flow, FlowView};
 use crate::lineage::Lineages;
@@ -43,10 +43,11 @@ use crate::monitoring::latency::{NodeTimes, Timed};
 use crate::monitoring::rejections::Limiter;
 use crate::peers::callers::Callers;
 use crate::peers::features::{Features, Lacking};
+use crate::peers::health::StoreHealth;
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::failure_monitor::FailureMonitor;
 use crate::requests::budget::Budget;
-use crate::requests::proposals::{EntryIds, Waiter};
+use crate::requests::proposals::{EntryIds, ProposalResult, Waiter};
 use crate::requests::read_leases::Leases;
 use crate::requests::work_class;
 use crate::shard::Input;
@@ -184,6 +185,14 @@ impl Node {
         &self.inner.config
     }
 
+    /// Returns the current health of `store`, which may be this one.
+    pub(crate) fn health_of(&self, store: StoreId) -> StoreHealth {
+        match store == self.store() {
+            true => StoreHealth::of_own(self.transport(), self.log(), store),
+            false => StoreHealth::of_peer(self.transport(), store),
+        }
+    }
+
     pub(crate) fn lineages(&self) -> &Arc<Lineages> {
         &self.inner.lineages
     }
@@ -279,6 +288,22 @@ impl Node {
         self.propose_as(group, work_class::current(), data).await
     }
 
+    /// Like [`Node::propose`], but the leader appends the command only if its log has no other command after `prerequisite`. Pass
+    /// the result of a [`read_barrier`](Self::read_barrier) from before you read the state, and the command is applied to exactly
+    /// the state that you have read.
+    ///
+    /// # Errors
+    /// As `propose`, and [`ProposeIfError::BadPrerequisite`]. A leader that has started from a snapshot after `prerequisite`
+    /// cannot tell, and returns that error too. While the leader runs Pontoon 0.4, the call ends with `NoLeader` or `TimedOut`.
+    pub async fn propose_if(
+        &self,
+        group: GroupId,
+        prerequisite: LogIndex,
+        data: Bytes,
+    ) -> Result<Bytes, ProposeIfError> {
+        self.submit(group, work_class::current(), Some(prerequisite), data).await
+    }
+
     /// Like [`Node::propose`], with an explicit flow-control class. `propose` takes the class from
     /// [`with_class`](crate::with_class).
     ///
@@ -286,13 +311,28 @@ impl Node {
     /// As `propose`. Also returns `Overloaded` if flow control does not admit the command in time.
     #[doc(hidden)]
     pub async fn propose_as(&self, group: GroupId, class: Class, data: Bytes) -> Result<Bytes, ProposeError> {
+        self.submit(group, class, None, data).await.map_err(|error| match error {
+            ProposeIfError::Propose(error) => error,
+            // Only a faulty leader says this about a command without a prerequisite.
+            ProposeIfError::BadPrerequisite => ProposeError::Dropped,
+        })
+    }
+
+    /// Reserves the budgets for a command, and proposes it.
+    async fn submit(
+        &self,
+        group: GroupId,
+        class: Class,
+        prerequisite: Option<LogIndex>,
+        data: Bytes,
+    ) -> ProposalResult {
         let inner = &self.inner;
         let shared = self.shared(group).ok_or(ProposeError::NoReplica { group })?;
         if let Some(reason) = inner.stopped(&shared) {
-            return Err(ProposeError::Stopped { reason });
+            return Err(ProposeError::Stopped { reason }.into());
         }
         if let Some(problem) = inner.blocked_by(&shared) {
-            return Err(problem.to_propose_error(group));
+            return Err(problem.to_propose_error(group).into());
         }
         let (bytes, bytes_max) = (data.len(), inner.transport.command_bytes_max());
         if bytes > bytes_max {
@@ -300,7 +340,7 @@ impl Node {
                 "the command has {bytes} bytes, and a message between stores holds at most {bytes_max}; split the \
                  command, or raise `message_bytes_max` on all stores"
             );
-            return Err(ProposeError::NoSpace { what: what.into() });
+            return Err(ProposeError::NoSpace { what: what.into() }.into());
         }
         let _permit = inner
             .proposals
@@ -316,7 +356,7 @@ impl Node {
         };
         let id = inner.ids.next();
         let span = tracing::debug_span!("command", %group, %id);
-        self.wait_for(&shared, class, data, id).instrument(span).await
+        self.wait_for(&shared, class, prerequisite, data, id).instrument(span).await
     }
 
     /// Submits a command to its shard and waits for the outcome.
@@ -324,19 +364,20 @@ impl Node {
         &self,
         shared: &GroupShared,
         class: Class,
+        prerequisite: Option<LogIndex>,
         data: Bytes,
         id: EntryId,
-    ) -> Result<Bytes, ProposeError> {
+    ) -> ProposalResult {
         let began = tokio::time::Instant::now();
         let (inner, group) = (&self.inner, shared.id);
         tracing::trace!(bytes = data.len(), "proposed");
         let (reply, mut answer) = oneshot::channel();
-        shared.waiters.lock().insert(id, Waiter::new(reply, class, data));
+        shared.waiters.lock().insert(id, Waiter { prerequisite, ..Waiter::new(reply, class, data) });
         let _guard = WaiterGuard { shared, id };
         if let Some(reason) = shared.stopped() {
             // The group stopped while this waiter was being registered. Fail the proposal here, because the
             // group may already have failed its other waiters and missed this one.
-            return Err(ProposeError::Stopped { reason });
+            return Err(ProposeError::Stopped { reason }.into());
         }
         inner.shards[shared.shard]
             .send(Input::Propose { group, id })
@@ -353,7 +394,7 @@ impl Node {
                     }
                     return result;
                 }
-                Ok(Err(_)) => return Err(ProposeError::Stopped { reason: StopReason::Closed }),
+                Ok(Err(_)) => return Err(ProposeError::Stopped { reason: StopReason::Closed }.into()),
                 Err(_) => tracing::debug!("the proposal's deadline has passed"),
             }
             // Remove and inspect the waiter under one lock, so that the shard cannot forward the command in between.
@@ -363,17 +404,20 @@ impl Node {
                 deadline = alive;
                 continue;
             }
-            return match waiters.remove(&id) {
+            let error = match waiters.remove(&id) {
                 Some(waiter) if !waiter.attempt.is_in_flight() && shared.waits_for_room() => {
                     inner.flow.rejections.count(Limiter::of_flow_control(class, waiter.data.len()));
-                    Err(ProposeError::Overloaded { what: "the flow-control window of the replicas' stores" })
+                    ProposeError::Overloaded { what: "the flow-control window of the replicas' stores" }
                 }
-                Some(waiter) if !waiter.attempt.is_in_flight() => Err(inner
+                Some(waiter) if !waiter.attempt.is_in_flight() => inner
                     .blocked_by(shared)
-                    .map_or(ProposeError::NoLeader, |problem| problem.to_propose_error(group))),
-                Some(_) => Err(ProposeError::TimedOut),
-                None => answer.try_recv().unwrap_or(Err(ProposeError::TimedOut)),
+                    .map_or(ProposeError::NoLeader, |problem| problem.to_propose_error(group)),
+                Some(_) => ProposeError::TimedOut,
+                None => {
+                    return answer.try_recv().unwrap_or(Err(ProposeIfError::Propose(ProposeError::TimedOut)));
+                }
             };
+            return Err(error.into());
         }
     }
 

@@ -371,6 +371,7 @@ fn relayed(term: Term, id: EntryId, number: u64, asks: bool) -> RelayedProposal 
         id,
         at: RelayNumber { number, floor: 1 },
         asks,
+        prerequisite: None,
         class: Class::Regular,
         data,
     }

@@ -1,5 +1,4 @@
-//! Tracks commands by id: the last command in the log, for conditional proposals, and the outcome of commands
-//! that were truncated from the log.
+//! Proposed commands, and the outcome of those that were truncated from the log.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +17,8 @@ pub struct Proposal {
     pub id: EntryId,
     /// The payload for the state machine.
     pub data: Bytes,
-    /// If set, the command is appended only if this is the id of the last command in the log.
+    /// If set, the command is appended only if this is the id of the [last command](crate::Group::last_command), which may be
+    /// in the snapshot. [`EntryId::NONE`] requires that the group has had no command.
     pub prerequisite: Option<EntryId>,
 }
 
@@ -31,67 +31,6 @@ impl Proposal {
 
 /// The maximum bytes of entries that one read returns during a scan of the log.
 pub(crate) const PAGE_BYTES: u64 = 1 << 20;
-
-/// Caches the id of the last command in the log. A conditional proposal is accepted only if its
-/// `prerequisite` equals this id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LastCommand {
-    /// The cached id of the last command in the log.
-    Known(EntryId),
-    /// The id of the log's last command is not cached, after a start, a truncation or a snapshot. The next
-    /// lookup searches the log.
-    Unknown,
-}
-
-impl LastCommand {
-    pub(crate) fn appended(&mut self, entry: &Entry) {
-        if matches!(entry.payload, Payload::Command(_)) {
-            *self = Self::Known(entry.id);
-        }
-    }
-
-    pub(crate) fn truncated(&mut self) {
-        *self = Self::Unknown;
-    }
-
-    /// Returns the id of the last command in the log, searching the log if it is not cached. Returns
-    /// [`EntryId::NONE`] if the log has no command after its snapshot.
-    pub(crate) fn get(&mut self, log: &Log, view: &dyn LogView) -> EntryId {
-        if let Self::Known(id) = *self {
-            return id;
-        }
-        let id = last_command(log.unstable()).unwrap_or_else(|| search(log, view));
-        *self = Self::Known(id);
-        id
-    }
-}
-
-fn last_command(entries: &[Entry]) -> Option<EntryId> {
-    entries.iter().rev().find(|entry| matches!(entry.payload, Payload::Command(_))).map(|entry| entry.id)
-}
-
-/// Searches the log backwards for its last command. The window doubles at each step, so finding a recent
-/// command reads few entries.
-fn search(log: &Log, view: &dyn LogView) -> EntryId {
-    let first = log.first();
-    let (mut end, mut step) = (log.handed().next(), 16);
-    while end > first {
-        let start = LogIndex(end.0.saturating_sub(step).max(first.0));
-        let mut found = None;
-        let mut at = start;
-        while at < end {
-            let Ok(entries) = view.entries(at..end, PAGE_BYTES) else { return EntryId::NONE };
-            let Some(last) = entries.last() else { return EntryId::NONE };
-            at = last.index.next();
-            found = last_command(&entries).or(found);
-        }
-        if let Some(id) = found {
-            return id;
-        }
-        (end, step) = (start, step * 2);
-    }
-    EntryId::NONE
-}
 
 /// Commands that were truncated from this replica's log and whose outcome is still unknown.
 ///

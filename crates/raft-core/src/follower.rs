@@ -186,7 +186,6 @@ impl Raft {
             if entry.term < self.log.terms.last_term() {
                 return Err(StepError::EntryTerm { index: entry.index, term: entry.term });
             }
-            self.last_command.appended(&entry);
             *configuration_changed |= self.log.append(entry);
         }
         Ok(())
@@ -196,7 +195,6 @@ impl Raft {
         if let Some(overwritten) = &mut self.overwritten {
             overwritten.cut(&self.log, view, from);
         }
-        self.last_command.truncated();
         self.tickets.truncated(from);
         if let RoleState::Follower(follower) = &mut self.role {
             follower.acknowledged = follower.acknowledged.min(from.prev());
@@ -256,7 +254,6 @@ impl Raft {
         if let Some(overwritten) = &mut self.overwritten {
             overwritten.replaced(&self.log, view, index, &mut self.dropped);
         }
-        self.last_command.truncated();
         self.tickets.replaced();
         self.log.restore(snapshot);
         self.refresh_election_timer();

@@ -10,6 +10,7 @@ use crate::config::{Config, InitialState};
 use crate::error::{
     ConfigurationError, InitError, ProposeError, ServerChangeError, StepError, TimerError, TransferError,
 };
+use crate::last_command::LastCommand;
 use crate::log::Log;
 use crate::log_view::LogView;
 use crate::message::{Body, Entries, Message};
@@ -42,7 +43,7 @@ impl<L: LogView> Group<L> {
             return Err(InitError::Indexes { snapshot: snapshot.index, applied, last: last_index });
         }
         let mut core = Log::new(&snapshot);
-        let end = last_index.next();
+        let (end, commit) = (last_index.next(), commit.max(applied).min(last_index));
         while core.last().next() < end {
             let entries = log.entries(core.last().next()..end, PAGE_BYTES)?;
             let before = core.last();
@@ -51,7 +52,7 @@ impl<L: LogView> Group<L> {
                 if entry.index != expected || entry.term < core.terms.last_term() {
                     return Err(InitError::Entries { expected, found: entry.index, term: entry.term });
                 }
-                core.recover(entry);
+                core.recover(entry, commit);
             }
             if core.last() == before {
                 return Err(InitError::Entries { expected: before.next(), found: before, term: Term::ZERO });
@@ -61,7 +62,7 @@ impl<L: LogView> Group<L> {
         if log_term > hard_state.term {
             return Err(InitError::TermBehindLog { stored: hard_state.term, log: log_term });
         }
-        core.recovered(commit.max(applied).min(last_index), applied);
+        core.recovered(commit, applied);
         Ok(Self { raft: Raft::new(config, hard_state, core, doubt, now), view: log })
     }
 
@@ -75,7 +76,7 @@ impl<L: LogView> Group<L> {
         proposals: impl IntoIterator<Item = Proposal>,
     ) -> Result<Range<LogIndex>, ProposeError> {
         self.raft.advance_clock(now);
-        self.raft.propose(&self.view, proposals)
+        self.raft.propose(proposals)
     }
 
     /// Proposes a membership change. The change is complete once its entry is committed and, for a joint configuration,
@@ -490,6 +491,11 @@ impl<L: LogView> Group<L> {
         self.raft.log.last()
     }
 
+    /// The last command, committed or not. A [prerequisite](Proposal::prerequisite) is compared with its id.
+    pub fn last_command(&self) -> LastCommand {
+        self.raft.log.last_command()
+    }
+
     /// The index of the first entry in the log.
     pub fn first_index(&self) -> LogIndex {
         self.raft.log.first()
@@ -517,6 +523,7 @@ impl<L: LogView> Group<L> {
     }
 
     /// The metadata for a snapshot at `index`, including the configuration and the election timeout as of that entry.
+    /// Store and send all of it, because prerequisites need its [`last_command`](crate::SnapshotMeta::last_command).
     /// `None` if `index` is outside the log or not committed.
     pub fn snapshot_meta(&self, index: LogIndex) -> Option<crate::types::SnapshotMeta> {
         self.raft.log.snapshot_meta(index)

@@ -7,7 +7,6 @@ use crate::commands::Proposal;
 use crate::confchange::{self, ConfigurationChange};
 use crate::error::{ConfigurationError, ProposeError};
 use crate::lease::Lease;
-use crate::log_view::LogView;
 use crate::message::{Body, Heartbeat};
 use crate::quorum::{VoteResult, joint};
 use crate::raft::{NUMBER_MAX, Raft, RoleState};
@@ -125,7 +124,6 @@ impl Raft {
     pub(crate) fn append_own(&mut self, id: EntryId, payload: Payload) -> LogIndex {
         let entry = Entry { index: self.log.last().next(), term: self.term(), id, payload };
         let (index, is_wanted) = (entry.index, entry.payload != Payload::Noop);
-        self.last_command.appended(&entry);
         if self.log.append(entry) {
             self.configuration_changed();
             // The entry changed the configuration. If it removed voters, the existing acknowledgements may
@@ -176,7 +174,6 @@ impl Raft {
     /// Appends commands to the leader's log, either all or none.
     pub(crate) fn propose(
         &mut self,
-        view: &dyn LogView,
         proposals: impl IntoIterator<Item = Proposal>,
     ) -> Result<std::ops::Range<LogIndex>, ProposeError> {
         let waiting = self.may_propose()?.uncommitted_bytes;
@@ -189,10 +186,9 @@ impl Raft {
         let (start, before) = (self.log.last().next(), self.log.unstable_bytes());
         for Proposal { id, data, prerequisite } in proposals {
             if let Some(prerequisite) = prerequisite {
-                let current = self.last_command.get(&self.log, view);
+                let current = self.log.last_command().id;
                 if prerequisite != current {
                     if start <= self.log.last() {
-                        self.last_command.truncated();
                         self.log.truncate(start);
                     }
                     return Err(ProposeError::BadPrerequisite { current });
@@ -204,7 +200,6 @@ impl Raft {
                 id,
                 payload: Payload::Command(data),
             };
-            self.last_command.appended(&entry);
             self.log.append(entry);
         }
         let (end, bytes) = (self.log.last().next(), self.log.unstable_bytes() - before);

@@ -77,7 +77,7 @@
 //!   dispatches to the role: `follower`, `candidate`, or `leader` and `replicate`.
 //! - Each extension has a module: `pre_vote`, `read_index`, `lease`, `transfer`, `election_timer`, [`server_change`]
 //!   (phased membership changes), `doubt` (recovery from a possibly lost log tail), `stand_in` (leader transfer around
-//!   a partial partition) and `commands` (prerequisites, overwritten commands).
+//!   a partial partition), `last_command` (prerequisites) and `commands` (overwritten commands).
 //! - [`command_status`] defines the statuses of a command. [`attempt`] decides when a host may retry a command with the
 //!   next leader, and [`relay`] detects forwarded commands that were lost in transit.
 //! - `log` tracks terms, configurations and indexes; the host stores the entries ([`LogView`]). `tracker` holds the
@@ -116,6 +116,7 @@ mod deserialize;
 mod doubt;
 mod election_timer;
 mod follower;
+mod last_command;
 mod leader;
 mod lease;
 mod log;
@@ -139,6 +140,7 @@ pub use error::{
 };
 pub use group::{Group, Proposal};
 pub use group_map::{GroupMap, GroupSet};
+pub use last_command::LastCommand;
 pub use lease::VOTE_SUPPRESSION_MS;
 pub use log_view::{LogReadError, LogView};
 pub use mem_log::MemLog;

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use crate::last_command::{LastCommand, LastCommands};
 use crate::types::{Configuration, Entry, LogIndex, Payload, ReplicaId, SnapshotMeta, Term};
 
 /// A buffer with a larger capacity is freed instead of reused, so that one burst does not pin memory forever.
@@ -130,6 +131,7 @@ pub(crate) struct Log {
     /// Every change of the election timeout since the last compaction, with the index of its entry. The first
     /// is the value at the compaction point, or 0 if none was set.
     timers: Vec<(LogIndex, u64)>,
+    commands: LastCommands,
     /// Entries not yet passed to the application for writing (in a `Persist`): those after `handed`.
     unstable: Vec<Entry>,
     /// A recycled buffer that replaces `unstable` when its entries are next passed to the application.
@@ -168,6 +170,7 @@ impl Log {
             terms: TermRuns::new(snapshot.index, snapshot.term),
             configurations: vec![(snapshot.index, snapshot.configuration.clone())],
             timers: vec![(snapshot.index, snapshot.election_timer_ms)],
+            commands: LastCommands::new(snapshot),
             unstable: Vec::new(),
             spare: Vec::new(),
             unstable_bytes: 0,
@@ -182,9 +185,11 @@ impl Log {
         }
     }
 
-    /// Records an entry that is already durable. Used only at startup.
-    pub(crate) fn recover(&mut self, entry: &Entry) {
+    /// Records an entry that is already durable, in a log that is committed up to `commit`. Used only at startup.
+    pub(crate) fn recover(&mut self, entry: &Entry, commit: LogIndex) {
         let index = self.terms.push(entry.term);
+        self.commands.append(entry);
+        self.commands.commit(commit);
         self.note(index, &entry.payload);
         self.handed = index;
         self.stable = index;
@@ -204,6 +209,11 @@ impl Log {
         self.terms.runs.shrink_to_fit();
         self.configurations.shrink_to_fit();
         self.timers.shrink_to_fit();
+        self.commands.shrink();
+    }
+
+    pub(crate) fn last_command(&self) -> LastCommand {
+        self.commands.last()
     }
 
     pub(crate) fn last(&self) -> LogIndex {
@@ -295,6 +305,7 @@ impl Log {
             term,
             configuration: self.configurations[0].1.clone(),
             election_timer_ms: self.timers[0].1,
+            last_command: self.commands.in_snapshot(index),
         }
     }
 
@@ -306,7 +317,8 @@ impl Log {
         let term = self.terms.term(index)?;
         let configuration = self.configurations.iter().rev().find(|(at, _)| *at <= index)?.1.clone();
         let election_timer_ms = self.timers.iter().rev().find(|(at, _)| *at <= index)?.1;
-        Some(SnapshotMeta { index, term, configuration, election_timer_ms })
+        let last_command = self.commands.in_snapshot(index);
+        Some(SnapshotMeta { index, term, configuration, election_timer_ms, last_command })
     }
 
     /// Records the entry's configuration or election timeout, if it has one. Returns whether the configuration changed.
@@ -329,6 +341,7 @@ impl Log {
         let index = self.terms.push(entry.term);
         assert_eq!(index, entry.index, "entries follow each other without a gap");
         self.unstable_bytes += entry.size_bytes();
+        self.commands.append(&entry);
         let configuration_changed = self.note(index, &entry.payload);
         self.unstable.push(entry);
         configuration_changed
@@ -342,6 +355,7 @@ impl Log {
             self.commit
         );
         self.terms.truncate(from);
+        self.commands.truncate(from);
         while self.unstable.last().is_some_and(|entry| entry.index >= from) {
             if let Some(entry) = self.unstable.pop() {
                 self.unstable_bytes -= entry.size_bytes();
@@ -402,6 +416,7 @@ impl Log {
             return false;
         }
         self.commit = index;
+        self.commands.commit(index);
         true
     }
 

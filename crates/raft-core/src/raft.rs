@@ -1,7 +1,7 @@
 //! The state of one replica. `step` compares terms, then dispatches the message to the role's handler.
 
 use crate::candidate::{Cause, Election};
-use crate::commands::{LastCommand, Overwritten};
+use crate::commands::Overwritten;
 use crate::config::Config;
 use crate::doubt::OwnDoubt;
 use crate::error::StepError;
@@ -74,7 +74,6 @@ pub(crate) struct Raft {
     pub(crate) dropped: Vec<Dropped>,
     /// Role, term, leader or configuration changed since the last `Ready`.
     pub(crate) state_changed: bool,
-    pub(crate) last_command: LastCommand,
     /// Truncated commands whose outcome is still unknown. `None` after `Group::ignore_overwritten`.
     pub(crate) overwritten: Option<Overwritten>,
     /// With leader leases, the start of the period in which this replica must not vote or campaign. That is
@@ -121,7 +120,6 @@ impl Raft {
             reads: Vec::new(),
             dropped: Vec::new(),
             state_changed: true,
-            last_command: LastCommand::Unknown,
             overwritten: Some(Overwritten::default()),
             bound_since: config.lease_margin_ms.map(|_| now),
             has_short_leases: false,

@@ -270,6 +270,11 @@ pub struct SnapshotMeta {
     /// The election timeout as of the snapshot's last entry, in milliseconds.
     #[cfg_attr(feature = "serde", serde(deserialize_with = "crate::deserialize::election_timer_or_zero"))]
     pub election_timer_ms: u64,
+    /// The id of the last command that the snapshot contains, for [prerequisites](crate::Proposal::prerequisite);
+    /// [`EntryId::NONE`] if it contains none. With `None`, the replica does not accept that command's id as a prerequisite.
+    /// The core omits the id if a later command is committed, because every leader then has that one.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub last_command: Option<EntryId>,
 }
 
 impl SnapshotMeta {

@@ -2,6 +2,7 @@
 
 mod golden;
 mod hostile;
+mod prerequisites;
 mod pure;
 #[cfg(feature = "serde")]
 mod serialized;

@@ -96,6 +96,7 @@ fn body() -> impl Strategy<Value = Body> {
                 term: Term(term),
                 configuration,
                 election_timer_ms: millis,
+                last_command: (millis % 2 == 0).then_some(EntryId(millis.into())),
             })
         }),
         Just(Body::TimeoutNow),

@@ -233,6 +233,7 @@ mod tests {
             term: Term(3),
             configuration: configuration.clone(),
             election_timer_ms: 1000,
+            last_command: None,
         };
         let entry = |index, payload| Entry { index: LogIndex(index), term: Term(4), id: EntryId(9), payload };
         GroupWrite {
@@ -283,6 +284,17 @@ mod tests {
                 "it belongs to its index"
             );
             assert!(decode_entry(own, GroupId(6), entry.index).is_err(), "it belongs to its group");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_keeps_its_last_command() {
+        for id in [EntryId::NONE, EntryId(u128::MAX - 7)] {
+            let meta = SnapshotMeta { last_command: Some(id), ..every_field().snapshot.unwrap() };
+            let mut bytes = Vec::new();
+            put_snapshot(&mut bytes, &meta);
+            assert_eq!((bytes[24], bytes.last_chunk()), (3, Some(&id.0.to_le_bytes())));
+            assert_eq!(Decoder::new(&bytes).snapshot(), Ok(meta));
         }
     }
 

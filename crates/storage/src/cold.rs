@@ -11,6 +11,7 @@ use pontoon_raft_core::types::{GroupId, HardState, LogIndex, ReplicaId, Snapshot
 use crate::codec::{self, DecodeError, Decoder};
 use crate::index::GroupIndex;
 
+mod closed;
 pub(crate) mod contents;
 pub(crate) mod fingerprint;
 pub(crate) mod outline;

@@ -62,8 +62,8 @@ struct Inner {
     shared: Arc<Shared>,
     committer: Arc<Mutex<Committer>>,
     threads: Mutex<Threads>,
-    /// The directory lock. `None` for a store opened with `open_on`.
-    _lock: Option<Lock>,
+    /// The directory lock. `None` for a store opened with `open_on`, and after `release`.
+    lock: Mutex<Option<Lock>>,
 }
 
 #[derive(Default)]
@@ -147,7 +147,7 @@ impl LogStore {
             spawn("log-checkpoint", Box::new(move || checkpoint::run(&for_checkpoint)))?,
         ];
         let threads = Mutex::new(Threads { writer: Some(writer), others });
-        let inner = Inner { shared, committer, threads, _lock: lock };
+        let inner = Inner { shared, committer, threads, lock: Mutex::new(lock) };
         Ok((Self { inner: Arc::new(inner) }, recovered.report))
     }
 
@@ -526,6 +526,15 @@ impl LogStore {
     /// Writes all queued batches and closes the store. Later submissions through other handles fail.
     pub fn close(self) {
         self.inner.close();
+    }
+
+    /// Like [`close`](Self::close), and unlocks the directory although other handles remain. Their reads may then fail. No
+    /// other thread may be closing the store.
+    #[doc(hidden)]
+    pub fn release(self) {
+        self.inner.close();
+        self.inner.shared.cold.close();
+        self.inner.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 

@@ -108,7 +108,7 @@ pub(crate) fn read_with_retries(
     Err(failure.expect("the loop ran"))
 }
 
-/// Like [`entries`], but returns a no-op in place of each damaged command or no-op.
+/// Like [`entries`], but returns each damaged command or no-op without its id and data.
 pub(crate) fn outline(
     shared: &Shared,
     group: GroupId,
@@ -126,10 +126,12 @@ pub(crate) fn outline(
             Ok(entry) => outline.extend(entry),
             Err(error) => {
                 let known = shared.lock().groups.get(&group).and_then(|g| g.place(index).zip(g.term(index)));
-                let (_, term) = known
+                let (place, term) = known
                     .filter(|(place, _)| matches!(place.shape.kind(), Kind::Command | Kind::Noop))
                     .ok_or(error)?;
-                outline.push(Entry { index, term, id: EntryId::NONE, payload: Payload::Noop });
+                let is_command = matches!(place.shape.kind(), Kind::Command);
+                let payload = if is_command { Payload::Command(Bytes::new()) } else { Payload::Noop };
+                outline.push(Entry { index, term, id: EntryId::NONE, payload });
             }
         }
     }

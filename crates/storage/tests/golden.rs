@@ -81,7 +81,8 @@ fn contents(store: &LogStore) -> String {
     }
     writeln!(out, "tombstone of 4: {:?}", store.tombstone(GroupId(4))).unwrap();
     for group in store.groups() {
-        writeln!(out, "group {group}: {:?}", store.group(group).unwrap()).unwrap();
+        let state = format!("{:?}", store.group(group).unwrap()).replace(", last_command: None", "");
+        writeln!(out, "group {group}: {state}").unwrap();
         for entry in all_entries(store, group.0) {
             let text = match &entry.payload {
                 Payload::Command(data) => format!("{} bytes, crc {:08x}", data.len(), crc32c::crc32c(data)),

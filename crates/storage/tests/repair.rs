@@ -154,7 +154,8 @@ fn a_checkpoint_passes_a_damaged_entry_which_stays_reported_until_it_is_compacte
     assert_eq!(store.damaged_entries(), [(GroupId(1), LogIndex(2))]);
     assert!(store.entries(GroupId(1), index_range(2, 3), u64::MAX).is_err());
     assert!(store.reader(GroupId(1)).entries(index_range(1, 4), u64::MAX).is_err());
-    let hole = Entry { index: LogIndex(2), term: Term(1), id: EntryId::NONE, payload: Payload::Noop };
+    let hole =
+        Entry { index: LogIndex(2), term: Term(1), id: EntryId::NONE, payload: Payload::Command("".into()) };
     let outline = store.outline_reader(GroupId(1)).entries(index_range(1, 4), u64::MAX).unwrap();
     assert_eq!(outline, [entry(1, 1, 1, 1000), hole, entry(1, 3, 1, 1000)]);
     assert_eq!(all_entries(&store, 2).len(), 100);

@@ -111,6 +111,7 @@ pub(crate) fn message_to_wire(group: GroupId, message: Message, entries: Vec<Ent
             term: meta.term.0,
             configuration: Some(configuration_to_wire(&meta.configuration)),
             election_timer: meta.election_timer_ms,
+            last_command: meta.last_command.map(id_to_wire).map(|(high, low)| pb::CommandId { high, low }),
         }),
         Body::TimeoutNow => Wire::TimeoutNow(true),
         Body::ReadIndex { context } => Wire::ReadIndex(context),
@@ -171,8 +172,9 @@ pub(crate) fn proposal_to_wire(p: RelayedProposal) -> pb::RelayedProposal {
         term: p.term.0,
         number: p.at.number,
         floor: p.at.floor,
-        asks: p.asks,
+        asks: p.asks || p.prerequisite.is_some(),
         elastic: p.class == Class::Elastic,
+        prerequisite: p.prerequisite.map(|index| index.0),
     }
 }
 
@@ -210,6 +212,7 @@ pub(crate) fn reply_to_wire(r: ProposalReply) -> pb::ProposalReply {
         }
         // `NotSent` is a local outcome. On the wire it becomes `Overloaded`, which is also safe to retry.
         ProposalOutcome::Overloaded | ProposalOutcome::NotSent => Wire::Overloaded(true),
+        ProposalOutcome::BadPrerequisite => Wire::BadPrerequisite(true),
         ProposalOutcome::NoSpace { what } => Wire::NoSpace(cut(what)),
         ProposalOutcome::Failed { reason } => Wire::Failed(cut(reason)),
     };
@@ -509,6 +512,7 @@ fn snapshot_from_wire(meta: pb::SnapshotMeta, term: Term) -> Result<SnapshotMeta
         term: Term(in_range("a snapshot's term", meta.term, 1, term.0)?),
         configuration: configuration_from_wire(&configuration)?,
         election_timer_ms: in_range("an election timer", meta.election_timer, 0, ELECTION_TIMER_MS_MAX)?,
+        last_command: meta.last_command.map(|id| id_from_wire(id.high, id.low)),
     })
 }
 
@@ -563,8 +567,9 @@ fn proposal_from_wire(p: pb::RelayedProposal, keep: CopyPolicy) -> Result<Relaye
         term,
         id,
         at,
-        asks: p.asks,
+        asks: p.asks && p.prerequisite.is_none(),
         class,
+        prerequisite: p.prerequisite.map(LogIndex),
         data: keep.data(p.data),
     })
 }
@@ -603,6 +608,7 @@ fn reply_from_wire(r: pb::ProposalReply) -> Result<ProposalReply, WireError> {
             leader: (l.store != 0).then_some(ReplicaId { store: StoreId(l.store), number: l.number }),
         },
         Wire::Overloaded(_) => ProposalOutcome::Overloaded,
+        Wire::BadPrerequisite(_) => ProposalOutcome::BadPrerequisite,
         Wire::NoSpace(what) => ProposalOutcome::NoSpace { what: cut(what) },
         Wire::Failed(reason) => ProposalOutcome::Failed { reason: cut(reason) },
     };

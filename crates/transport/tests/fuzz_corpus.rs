@@ -53,8 +53,13 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             entry(pb::entry::Payload::ElectionTimer(1000)),
         ],
     };
-    let snapshot =
-        pb::SnapshotMeta { index: 9, term: 4, configuration: Some(configuration), election_timer: 1000 };
+    let snapshot = pb::SnapshotMeta {
+        index: 9,
+        term: 4,
+        configuration: Some(configuration),
+        election_timer: 1000,
+        last_command: None,
+    };
     let control = vec![
         message(Body::PreVote(vote)),
         message(Body::RequestVoteReply(true)),

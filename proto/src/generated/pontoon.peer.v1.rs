@@ -813,6 +813,17 @@ pub struct SnapshotMeta {
     pub configuration: ::core::option::Option<Configuration>,
     #[prost(uint64, tag = "4")]
     pub election_timer: u64,
+    /// The id of the last command in the snapshot, if the sender records it.
+    #[prost(message, optional, tag = "270")]
+    pub last_command: ::core::option::Option<CommandId>,
+}
+/// A command's 128-bit id.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandId {
+    #[prost(fixed64, tag = "1")]
+    pub high: u64,
+    #[prost(fixed64, tag = "2")]
+    pub low: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexReply {
@@ -850,6 +861,10 @@ pub struct RelayedProposal {
     /// Marks background work, which is proposed only when all live replicas have flow-control tokens, not just a quorum.
     #[prost(bool, tag = "9")]
     pub elastic: bool,
+    /// If set, the leader rejects the command if its log has another one after this index. `asks` is then set too, although
+    /// this is no status query, so that a store of release 0.4 rejects the command instead of ignoring the condition.
+    #[prost(uint64, optional, tag = "270")]
+    pub prerequisite: ::core::option::Option<u64>,
 }
 /// The result of a forwarded proposal.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -867,7 +882,7 @@ pub struct ProposalReply {
     #[prost(uint64, tag = "10")]
     pub number: u64,
     /// Exactly one.
-    #[prost(oneof = "proposal_reply::Outcome", tags = "4, 5, 6, 7, 9, 11")]
+    #[prost(oneof = "proposal_reply::Outcome", tags = "4, 5, 6, 7, 9, 11, 270")]
     pub outcome: ::core::option::Option<proposal_reply::Outcome>,
 }
 /// Nested message and enum types in `ProposalReply`.
@@ -891,6 +906,9 @@ pub mod proposal_reply {
         /// The leader's disk is full. The text has the path, the violated limit and the remedy, in at most 512 bytes.
         #[prost(string, tag = "11")]
         NoSpace(::prost::alloc::string::String),
+        /// Always true. The leader's log has a command after the proposal's prerequisite.
+        #[prost(bool, tag = "270")]
+        BadPrerequisite(bool),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

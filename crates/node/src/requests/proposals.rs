@@ -9,14 +9,14 @@ use bytes::Bytes;
 use pontoon_flow::Class;
 use pontoon_platform::hash::{RandomState, process_salt};
 use pontoon_raft_core::Attempt;
-use pontoon_raft_core::types::{EntryId, Term};
+use pontoon_raft_core::types::{EntryId, LogIndex, Term};
 use tokio::sync::oneshot;
 
-use crate::error::ProposeError;
+use crate::error::{ProposeError, ProposeIfError};
 use crate::flow::wait_queue::QueueSlot;
 
 /// The state machine's reply, or the reason why there is none.
-pub(crate) type ProposalResult = Result<Bytes, ProposeError>;
+pub(crate) type ProposalResult = Result<Bytes, ProposeIfError>;
 
 /// A command whose caller waits on this store.
 #[derive(Debug)]
@@ -27,6 +27,8 @@ pub(crate) struct Waiter {
     pub(crate) class: Class,
     /// The command, kept for a retry once an earlier attempt is known to have failed.
     pub(crate) data: Bytes,
+    /// If set, the leader rejects the command if its log has another one after this index.
+    pub(crate) prerequisite: Option<LogIndex>,
     /// Tracks whether a leader has the command, and when it can be retried without being applied twice.
     pub(crate) attempt: Attempt,
     /// The sequence number of the command's current attempt, if that was forwarded to a remote leader; see
@@ -41,7 +43,13 @@ pub(crate) struct Waiter {
 
 impl Waiter {
     pub(crate) fn new(reply: oneshot::Sender<ProposalResult>, class: Class, data: Bytes) -> Self {
-        Self { reply, class, data, attempt: Attempt::default(), number: 0, alive_until: None, slot: None }
+        let attempt = Attempt::default();
+        Self { reply, class, data, prerequisite: None, attempt, number: 0, alive_until: None, slot: None }
+    }
+
+    /// Sends an error to the caller, if it still waits.
+    pub(crate) fn fail(self, error: impl Into<ProposeIfError>) {
+        let _ = self.reply.send(Err(error.into()));
     }
 
     /// Returns whether a response with this term and number refers to the current attempt.
@@ -63,11 +71,10 @@ impl Waiters {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends the outcome to one caller, if it still waits.
-    pub(crate) fn finish(&self, id: EntryId, result: ProposalResult) {
+    /// Sends an error to one caller, if it still waits.
+    pub(crate) fn fail(&self, id: EntryId, error: ProposeError) {
         if let Some(waiter) = self.lock().remove(&id) {
-            // The caller may have been cancelled.
-            let _ = waiter.reply.send(result);
+            waiter.fail(error);
         }
     }
 
@@ -90,7 +97,7 @@ impl Waiters {
             if waiters.get(id).is_some_and(may_be_in_it)
                 && let Some(waiter) = waiters.remove(id)
             {
-                let _ = waiter.reply.send(Err(ProposeError::TimedOut));
+                waiter.fail(ProposeError::TimedOut);
             }
         }
     }
@@ -98,14 +105,14 @@ impl Waiters {
     /// Fails all of the group's waiting proposals with `error`.
     pub(crate) fn finish_all(&self, error: &ProposeError) {
         for (_, waiter) in self.lock().drain() {
-            let _ = waiter.reply.send(Err(error.clone()));
+            waiter.fail(error.clone());
         }
     }
 
     /// Fails the proposals that no leader has been sent.
     pub(crate) fn reject_unsent(&self, error: &ProposeError) {
         for (_, waiter) in self.lock().extract_if(|_, waiter| !waiter.attempt.is_in_flight()) {
-            let _ = waiter.reply.send(Err(error.clone()));
+            waiter.fail(error.clone());
         }
     }
 }
@@ -167,7 +174,7 @@ mod tests {
         let attempts = waiters.attempts();
         let mut since = hand_on(3, Term(3));
         waiters.give_up(&attempts, Term(3));
-        assert!(matches!(before.try_recv(), Ok(Err(ProposeError::TimedOut))));
+        assert!(matches!(before.try_recv(), Ok(Err(ProposeIfError::Propose(ProposeError::TimedOut)))));
         for waits in [&mut later_term, &mut since] {
             assert!(matches!(waits.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
         }

@@ -9,7 +9,7 @@ use pontoon_transport::{ProposalOutcome, ProposalReply, ReceivePermit, RelayedPr
 use tokio::time::Instant;
 
 use super::{Shard, set_timer};
-use crate::error::ProposeError;
+use crate::error::{ProposeError, ProposeIfError};
 use crate::group_host::RelayedCommand;
 use crate::monitoring::rejections::Limiter;
 use crate::shard::routing::RETRY_MS;
@@ -76,11 +76,11 @@ impl Shard {
                 AttemptOutcome::End(status) => {
                     tracing::debug!(group = %reply.group, %status, outcome = ?reply.outcome, "the leader's store rejected a command");
                     if let Some(waiter) = waiters.remove(&reply.id) {
-                        let error = ProposeError::refused(reply.outcome);
-                        if matches!(error, ProposeError::Overloaded { .. }) {
+                        let error = ProposeIfError::refused(reply.outcome);
+                        if matches!(error, ProposeIfError::Propose(ProposeError::Overloaded { .. })) {
                             self.flow.rejections.count(Limiter::RemoteLeader);
                         }
-                        let _ = waiter.reply.send(Err(error));
+                        waiter.fail(error);
                     }
                 }
             }

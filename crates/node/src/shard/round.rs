@@ -313,7 +313,8 @@ impl Shard {
             "a compaction would drop entries that are in no durable state"
         );
         host.note_compacted(&meta);
-        Some(meta)
+        // The node's prerequisites are indexes, and release 0.4 cannot read a snapshot that has a command's id.
+        Some(SnapshotMeta { last_command: None, ..meta })
     }
 
     /// Requests that the `committed` entries are applied, and that the state is synced if the log has grown.

@@ -13,7 +13,7 @@ use pontoon_storage::NoSpace;
 use pontoon_transport::{NotQueued, ProposalOutcome, ProposalReply, QueueFull, RelayedProposal, Transport};
 
 use crate::elections::hand_over::SpaceState;
-use crate::error::{ProposeError, ReadError};
+use crate::error::{ProposeError, ProposeIfError, ReadError};
 use crate::flow::wait_queue::QueuePass;
 use crate::flow::{Flow, Gate};
 use crate::group_host::{GroupHost, ReadBatch, RelayedCommand};
@@ -22,6 +22,12 @@ use crate::requests::proposals::WaiterMap;
 
 /// The retry interval of a command or read that found no leader.
 pub(crate) const RETRY_MS: u64 = 50;
+
+/// Returns whether this leader has a command after `prerequisite`: in its log, or among the `earlier` ones of the same proposal.
+/// The prerequisite is an index rather than the core's id, so it needs nothing that a snapshot lacks.
+fn is_stale(prerequisite: Option<LogIndex>, last_command: LogIndex, earlier: usize) -> bool {
+    prerequisite.is_some_and(|index| earlier > 0 || last_command > index)
+}
 
 /// Passes waiting commands to the leader: to the local Raft core if this replica leads, and otherwise to the
 /// leader's store. `no_space` is set if the local disk is full, or if the quorum depends on followers whose
@@ -73,8 +79,16 @@ pub(crate) fn route_commands(
     if host.core.is_leader() {
         let (mut proposals, mut classes) = (Vec::new(), Vec::new());
         let look = QueuePass::new(&flow.queue, host.shared.id, now);
+        let last_command = host.core.last_command().index;
         ids.retain(|id| {
             let Some(waiter) = waiters.get_mut(id) else { return false };
+            if is_stale(waiter.prerequisite, last_command, proposals.len()) {
+                waiters
+                    .remove(id)
+                    .into_iter()
+                    .for_each(|waiter| waiter.fail(ProposeIfError::BadPrerequisite));
+                return false;
+            }
             let (class, bytes) = (waiter.class, waiter.data.len());
             if !gate.passes(&mut host.flow, flow, &mut turn, class, bytes) {
                 if look.waits(&mut waiter.slot, class, bytes) {
@@ -82,7 +96,7 @@ pub(crate) fn route_commands(
                 } else if let Some(waiter) = waiters.remove(id) {
                     flow.rejections.count(Limiter::of_flow_control(class, bytes));
                     let what = "the flow-control window of the replicas' stores";
-                    let _ = waiter.reply.send(Err(ProposeError::Overloaded { what }));
+                    waiter.fail(ProposeError::Overloaded { what });
                 }
                 return false;
             }
@@ -113,9 +127,9 @@ pub(crate) fn route_commands(
                 for id in &ids {
                     if let Some(waiter) = waiters.remove(id) {
                         flow.rejections.count(Limiter::UncommittedLog);
-                        let _ = waiter.reply.send(Err(ProposeError::Overloaded {
+                        waiter.fail(ProposeError::Overloaded {
                             what: "the group's budget of uncommitted bytes",
-                        }));
+                        });
                     }
                 }
             }
@@ -149,8 +163,17 @@ pub(crate) fn route_commands(
                 continue;
             }
             let at = host.commands.relay.sent(now, id, term, host.core.election_timer_ms());
-            let (class, data) = (waiter.class, waiter.data.clone());
-            let relayed = RelayedProposal { group: host.shared.id, term, id, at, asks: false, class, data };
+            let (class, prerequisite, data) = (waiter.class, waiter.prerequisite, waiter.data.clone());
+            let relayed = RelayedProposal {
+                group: host.shared.id,
+                term,
+                id,
+                at,
+                asks: false,
+                class,
+                prerequisite,
+                data,
+            };
             match transport.send_proposal(leader.store, relayed) {
                 Ok(()) => {
                     waiter.attempt.forwarded(term);
@@ -184,7 +207,7 @@ pub(crate) fn route_commands(
 fn refuse_relay(flow: &Flow, waiters: &mut WaiterMap, id: EntryId) {
     if let Some(waiter) = waiters.remove(&id) {
         flow.rejections.count(Limiter::PeerSendQueue);
-        let _ = waiter.reply.send(Err(ProposeError::Overloaded { what: "the queue to the leader's store" }));
+        waiter.fail(ProposeError::Overloaded { what: "the queue to the leader's store" });
     }
 }
 
@@ -210,7 +233,7 @@ fn reject_unless_admitted(host: &mut GroupHost, no_space: &NoSpace) {
     let rejected: Vec<_> = host.commands.arrived.extract_if(.., is_rejected).collect();
     drop(waiters);
     for id in rejected {
-        host.shared.waiters.finish(id, Err(ProposeError::NoSpace { what: no_space.to_string().into() }));
+        host.shared.waiters.fail(id, ProposeError::NoSpace { what: no_space.to_string().into() });
     }
 }
 
@@ -282,9 +305,12 @@ fn take_relayed(
     }
     let (mut begin, mut waiting, mut refused) = (Vec::new(), Vec::new(), Vec::new());
     let look = QueuePass::new(&flow.queue, host.shared.id, now);
+    let (last_command, mut stale) = (host.core.last_command().index, Vec::new());
     for mut held in fit {
         let (class, bytes) = (held.command.class, held.command.data.len());
-        if gate.passes(&mut host.flow, flow, &mut turn, class, bytes) {
+        if is_stale(held.command.prerequisite, last_command, begin.len()) {
+            stale.push(held);
+        } else if gate.passes(&mut host.flow, flow, &mut turn, class, bytes) {
             begin.push(held);
         } else if look.waits(&mut held.slot, class, bytes) {
             held.permit = None;
@@ -293,6 +319,7 @@ fn take_relayed(
             refused.push(held);
         }
     }
+    refuse(stale, &ProposalOutcome::BadPrerequisite);
     refuse(refused, &ProposalOutcome::Overloaded);
     if !waiting.is_empty() {
         host.commands.held = waiting;
@@ -341,14 +368,23 @@ pub(crate) fn ask_relayed(host: &mut GroupHost, transport: &Transport, now: u64)
     for (id, of, at) in due.ask.into_iter().filter(|(_, of, _)| *of == term) {
         let data = bytes::Bytes::new();
         let class = Class::Regular;
-        let question = RelayedProposal { group: host.shared.id, term: of, id, at, asks: true, class, data };
+        let question = RelayedProposal {
+            group: host.shared.id,
+            term: of,
+            id,
+            at,
+            asks: true,
+            class,
+            prerequisite: None,
+            data,
+        };
         if let Err(error) = transport.send_proposal(leader.store, question) {
             tracing::debug!(group = %host.shared.id, %error, "cannot query the status of a forwarded command");
         }
     }
     for (id, _) in due.silent.into_iter().filter(|(_, of)| *of == term) {
         if let Some(waiter) = waiters.remove(&id) {
-            let _ = waiter.reply.send(Err(ProposeError::TimedOut));
+            waiter.fail(ProposeError::TimedOut);
         }
     }
 }

@@ -164,7 +164,7 @@ impl Replicas {
             group,
             create: Some(own),
             hard_state: Some(HardState { term, voted_for: Some(own) }),
-            snapshot: Some(SnapshotMeta { index: machine.applied(), term, configuration, election_timer_ms }),
+            snapshot: Some(SnapshotMeta { index: machine.applied(), term, configuration, election_timer_ms, last_command: None }),
             ..GroupWrite::default()
         };
         node.log().commit(Batch { groups: vec![write] })?;

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_raft_core::types::{Configuration, HardState, LogIndex, ReplicaId, SnapshotMeta, StoreId, Term};
+use pontoon_raft_core::types::{
+    Configuration, EntryId, HardState, LogIndex, ReplicaId, SnapshotMeta, StoreId, Term,
+};
 
 /// The largest log index accepted from a caller or from disk. It leaves headroom, so index arithmetic cannot
 /// overflow.
@@ -37,6 +39,9 @@ pub(crate) fn put_hard_state(out: &mut Vec<u8>, v: HardState) {
 }
 pub(crate) fn put_configuration(out: &mut Vec<u8>, v: &Configuration) {
     out.push(u8::from(v.auto_leave));
+    put_members(out, v);
+}
+fn put_members(out: &mut Vec<u8>, v: &Configuration) {
     for set in [&v.voters, &v.outgoing_voters, &v.learners, &v.next_learners] {
         put_u16(out, u16::try_from(set.len()).expect("a configuration has at most 65535 members of a kind"));
         for replica in set {
@@ -48,8 +53,16 @@ pub(crate) fn put_snapshot(out: &mut Vec<u8>, v: &SnapshotMeta) {
     put_u64(out, v.index.0);
     put_u64(out, v.term.0);
     put_u64(out, v.election_timer_ms);
-    put_configuration(out, &v.configuration);
+    out.push(u8::from(v.configuration.auto_leave) | v.last_command.map_or(0, |_| HAS_LAST_COMMAND));
+    put_members(out, &v.configuration);
+    if let Some(id) = v.last_command {
+        out.extend_from_slice(&id.0.to_le_bytes());
+    }
 }
+
+/// The bits of a snapshot's flags.
+const AUTO_LEAVE: u8 = 1;
+const HAS_LAST_COMMAND: u8 = 1 << 1;
 
 /// A cursor that decodes values from a byte slice.
 #[derive(Debug)]
@@ -129,6 +142,9 @@ impl<'a> Decoder<'a> {
     }
     pub(crate) fn configuration(&mut self) -> Result<Configuration, DecodeError> {
         let auto_leave = self.flag()?;
+        self.members(auto_leave)
+    }
+    fn members(&mut self, auto_leave: bool) -> Result<Configuration, DecodeError> {
         let mut sets = [const { BTreeSet::new() }; 4];
         for set in &mut sets {
             for _ in 0..self.u16()? {
@@ -139,12 +155,17 @@ impl<'a> Decoder<'a> {
         Ok(Configuration { voters, outgoing_voters, learners, next_learners, auto_leave })
     }
     pub(crate) fn snapshot(&mut self) -> Result<SnapshotMeta, DecodeError> {
-        Ok(SnapshotMeta {
-            index: self.index()?,
-            term: Term(self.u64()?),
-            election_timer_ms: self.u64()?,
-            configuration: self.configuration()?,
-        })
+        let (index, term, election_timer_ms, flags) =
+            (self.index()?, Term(self.u64()?), self.u64()?, self.u8()?);
+        if flags & !(AUTO_LEAVE | HAS_LAST_COMMAND) != 0 {
+            return Err(DecodeError("a snapshot has an unknown flag"));
+        }
+        let configuration = self.members(flags & AUTO_LEAVE != 0)?;
+        let last_command = match flags & HAS_LAST_COMMAND {
+            0 => None,
+            _ => Some(EntryId(u128::from(self.u64()?) | (u128::from(self.u64()?) << 64))),
+        };
+        Ok(SnapshotMeta { index, term, configuration, election_timer_ms, last_command })
     }
 }
 

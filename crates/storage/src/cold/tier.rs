@@ -9,6 +9,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use pontoon_platform::sync::Mutex;
 
+use crate::cold::closed::Closed;
 use crate::cold::contents::Contents;
 use crate::cold::fingerprint::{Fingerprint, Hasher, Open};
 use crate::cold::plain::{self, PlainCold};
@@ -231,6 +232,11 @@ impl ColdTier {
     /// Makes all applied changes durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.current().sync()
+    }
+
+    /// Closes the database, which has a lock of its own, once the operations in progress have ended. Later ones fail.
+    pub(crate) fn close(&self) {
+        self.current.write().unwrap_or_else(PoisonError::into_inner).1 = Arc::new(Closed);
     }
 
     /// Switches to a rewritten database, whose digest is `contents`, and returns the previous one.

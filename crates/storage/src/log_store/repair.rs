@@ -44,8 +44,8 @@ impl LogStore {
         scrub::step(&self.inner.shared, scrub, bytes_max)
     }
 
-    /// Like [`reader`](Self::reader), but the view returns a damaged command as a no-op of the same term. A
-    /// Raft core can start from it, because the core needs only terms and configurations. Never apply or
+    /// Like [`reader`](Self::reader), but the view returns a damaged command without its id and data. A
+    /// Raft core can start from it, because the core needs only terms, kinds and configurations. Never apply or
     /// replicate the entries of this view.
     #[doc(hidden)]
     pub fn outline_reader(&self, group: GroupId) -> GroupLog {

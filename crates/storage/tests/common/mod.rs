@@ -46,6 +46,7 @@ pub(crate) fn meta(index: u64, term: u64) -> SnapshotMeta {
         term: Term(term),
         configuration: Configuration::of_voters([replica(1), replica(2), replica(3)]),
         election_timer_ms: 1000,
+        last_command: None,
     }
 }
 

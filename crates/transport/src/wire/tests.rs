@@ -69,6 +69,7 @@ fn body() -> impl Strategy<Value = (Body, u64)> {
             term: Term(term),
             configuration,
             election_timer_ms,
+            last_command: (index % 2 == 0).then_some(EntryId(u128::MAX / u128::from(term))),
         },
     );
     let any_term = prop_oneof![
@@ -129,6 +130,7 @@ fn proposal() -> impl Strategy<Value = RelayedProposal> {
             id: EntryId(id),
             at,
             asks,
+            prerequisite: (!asks && group % 2 == 0).then_some(LogIndex(term)),
             class: if term % 2 == 0 { Class::Elastic } else { Class::Regular },
             data: data.into(),
         },
@@ -141,6 +143,7 @@ fn reply() -> impl Strategy<Value = ProposalReply> {
             .prop_map(|(i, t)| ProposalOutcome::Accepted { index: LogIndex(i), term: Term(t) }),
         proptest::option::of(replica(1..9u64)).prop_map(|leader| ProposalOutcome::NotLeader { leader }),
         Just(ProposalOutcome::Overloaded),
+        Just(ProposalOutcome::BadPrerequisite),
         Just(ProposalOutcome::InProgress),
         "[a-zé]{0,300}".prop_map(|what| ProposalOutcome::NoSpace { what: cut(what) }),
         "[a-zé]{0,300}".prop_map(|reason| ProposalOutcome::Failed { reason: cut(reason) }),

@@ -411,6 +411,7 @@ pub fn install_snapshot(from: StoreId, to: StoreId) -> Message {
         term: Term(3),
         configuration: Configuration::of_voters([ReplicaId { store: from, number: 1 }]),
         election_timer_ms: 1000,
+        last_command: Some(EntryId(7)),
     };
     message(from, to, 4, Body::InstallSnapshot(meta))
 }
@@ -422,6 +423,7 @@ pub fn proposal(group: u64, id: u128, bytes: usize) -> RelayedProposal {
         id: EntryId(id),
         at: pontoon_raft_core::relay::RelayNumber { number: 1, floor: 1 },
         asks: false,
+        prerequisite: None,
         class: pontoon_flow::Class::Regular,
         data: Bytes::from(vec![b'x'; bytes]),
     }

@@ -75,6 +75,7 @@ fn proposal(bytes: usize) -> RelayedProposal {
         id: EntryId(77),
         at: RelayNumber { number: 9, floor: 2 },
         asks: false,
+        prerequisite: None,
         class: pontoon_flow::Class::Elastic,
         data: vec![b'p'; bytes].into(),
     }

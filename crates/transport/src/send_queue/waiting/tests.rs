@@ -15,6 +15,7 @@ fn item(group: u64, number: u128) -> Item {
         id: EntryId(number),
         at: RelayNumber { number: 1, floor: 1 },
         asks: false,
+        prerequisite: None,
         class: pontoon_flow::Class::Regular,
         data: Bytes::new(),
     })
