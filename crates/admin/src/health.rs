@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
 use pontoon_cluster::internal::{KeyRefused, Starts, WorkKind, silent_keyspaces};
-use pontoon_cluster::{dormant, maintenance, now_ms, placement, restart};
+use pontoon_cluster::{dormant, maintenance, now_ms, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
@@ -521,7 +521,7 @@ impl AdminService {
         replica.followers = core.followers.iter().map(follower).collect();
         if replica.leader == Some(replica.store) {
             let registry = self.registry();
-            let reason = |record| placement::why_it_leads(&self.node, &registry, record);
+            let reason = |record| pontoon_node::internal::why_it_leads(&self.node, &registry, record);
             replica.leader_reason = registry.group(group).map(reason).unwrap_or_default();
             let is_backed_up = |keyspace: &Arc<Keyspace>| {
                 !self.backups(WorkKind::Archive).is_empty()

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pontoon_cluster::{fatal_errors, leads, reached, restart};
+use pontoon_cluster::{fatal_errors, reached, restart};
 use pontoon_gateway::{Caller, Relay};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreState};
 use pontoon_proto::v1 as api;
@@ -67,7 +67,7 @@ impl AdminService {
     pub(super) fn cluster_status(&self, remote: &Positions) -> api::ClusterStatus {
         let registry = self.registry();
         let links = self.node.transport().links();
-        let (reached, leads) = (reached(&links), leads(&links));
+        let (reached, leads) = (reached(&links), pontoon_node::internal::reported_leads(&links));
         let mut groups = Vec::new();
         for record in registry.all_groups() {
             let replicas = record.replicas.iter().map(|r| r.store).collect();

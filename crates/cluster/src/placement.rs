@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `placement/site.rs` | reports this store's zone, free space and heaviest groups to the registry |
 //! | `placement/downtime.rs` | decides which stores count as lost, and which may be replaced |
-//! | `placement/leaders.rs` | moves leaders to where the node's leader policy says that they belong |
 //! | `placement/catch_up.rs` | delays readiness until this store's replicas have caught up |
 //! | `placement/readiness.rs` | decides whether a store can serve, and which store waits for a rebuild |
 //! | `placement/fitness.rs` | decides whether this store's clients would be better off at other stores |
@@ -13,12 +12,10 @@
 mod catch_up;
 mod downtime;
 pub(crate) mod fitness;
-pub(crate) mod leaders;
 mod readiness;
 pub mod rejoin;
 mod site;
 
 pub use catch_up::{CatchUp, probed_group};
 pub use downtime::Downtime;
-pub use leaders::why_it_leads;
 pub use site::{SiteReporter, nearly_full_below};

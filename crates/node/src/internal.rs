@@ -6,7 +6,7 @@ use crate::node::Node;
 
 pub use pontoon_transport::internal::Contact;
 
-pub use crate::elections::leader_policy::{Candidate, Choice, Reason, choose, is_uneven};
+pub use crate::elections::placement::{place_leaders, reported_leads, why_it_leads};
 pub use crate::peers::health::{StoreHealth, test_disk};
 pub use crate::store::sample_query;
 pub use crate::unknown_command::UnknownCommand;
@@ -28,8 +28,5 @@ pub mod recovery {
 /// Returns the current health of `store`, which may be the node's own.
 #[must_use]
 pub fn store_health(node: &Node, store: StoreId) -> StoreHealth {
-    match store == node.store() {
-        true => StoreHealth::of_own(node.transport(), node.log(), store),
-        false => StoreHealth::of_peer(node.transport(), store),
-    }
+    node.health_of(store)
 }

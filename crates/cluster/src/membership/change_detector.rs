@@ -37,7 +37,6 @@ impl ChangeDetector {
                 self.with_extra_members.remove(&group);
             }
         }
-        node.advertise_groups_led(node.groups_led() as u64);
         self.last = Some(Arc::clone(registry));
     }
 

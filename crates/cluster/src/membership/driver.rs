@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_node::Node;
+use pontoon_node::internal::place_leaders;
 use pontoon_node::meta::{Observed, Registry, plan_rebuilding};
 pub use pontoon_node::mover::is_settled;
 use pontoon_node::mover::{Mover, StepThrottle, is_busy};
@@ -23,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::membership::change_detector::ChangeDetector;
 use crate::membership::purge::PurgeClock;
 use crate::net::liveness::reached;
-use crate::placement::{Downtime, leaders};
+use crate::placement::Downtime;
 
 /// The polling interval while the cluster is idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,7 +47,7 @@ impl Members {
     /// Like [`Self::run`], and also tracks in `downtime` how long other stores have been down. The replicas
     /// of a store that `downtime` declares lost are rebuilt on other stores.
     pub fn run_with(self, downtime: Downtime, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let leaders = leaders::run(self.node.clone(), self.registry.clone()).boxed();
+        let leaders = place_leaders(self.node.clone(), self.registry.clone()).boxed();
         futures_util::future::select(self.follow(downtime, stop).boxed(), leaders).map(drop).boxed()
     }
 

@@ -1,6 +1,6 @@
 //! Finds healthy stores: those that respond and whose disks do not hang.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pontoon_transport::{Direction, Lane, LinkStatus};
@@ -20,12 +20,6 @@ pub fn reached(links: &[LinkStatus]) -> BTreeSet<u64> {
     let control = || links.iter().filter(|link| link.lane == Lane::Control);
     let hang: BTreeSet<_> = control().filter(|l| l.disk_waits > DISK_HANGS).map(|l| l.store.0).collect();
     control().filter(|link| answers(link)).map(|link| link.store.0).filter(|id| !hang.contains(id)).collect()
-}
-
-/// Returns the number of groups that each other store last reported leading.
-pub fn leads(links: &[LinkStatus]) -> BTreeMap<u64, usize> {
-    let leading = links.iter().filter(|link| link.leads > 0);
-    leading.map(|link| (link.store.0, usize::try_from(link.leads).unwrap_or(usize::MAX))).collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Decides where a group's leader belongs. Pure.
 //!
-//! This is the only leader policy. A server asks it about all reasons (`placement/leaders.rs` in `pontoon-cluster`). A replica whose
-//! disk hangs also asks by itself (`hand_over.rs`), so that a library's store needs no placement task for that.
+//! This is the only leader policy. `placement.rs` asks it about all reasons. A replica whose disk hangs also asks by itself
+//! (`hand_over.rs`), so that a node without a registry needs no placement task for that.
 //!
 //! The reasons are ranked, and a lower one chooses only among the stores that all higher ones accept. A leader moves only for
 //! a clear gain, and never to a store that a higher reason would move it from, so leaders do not move back and forth.
@@ -21,7 +21,7 @@ const LATENCY_MARGIN_MIN: Duration = Duration::from_millis(20);
 
 /// The reasons for a leader's place, highest rank first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub(crate) enum Reason {
     /// The store's disk hangs, and those of a quorum are clearly better.
     HangingDisk,
     /// An operator drains the store.
@@ -40,29 +40,29 @@ pub enum Reason {
 
 /// A store with a voter of the group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Candidate {
+pub(crate) struct Candidate {
     /// The store's id.
-    pub store: u64,
+    pub(crate) store: u64,
     /// The state of its disk and links.
-    pub health: StoreHealth,
+    pub(crate) health: StoreHealth,
     /// Whether its disk hangs. The group's election timer may make that so before `health` does.
-    pub has_hanging_disk: bool,
+    pub(crate) has_hanging_disk: bool,
     /// The store stays in the cluster, and accepts new work.
-    pub may_take_over: bool,
+    pub(crate) may_take_over: bool,
     /// An operator drains the store.
-    pub is_draining: bool,
+    pub(crate) is_draining: bool,
     /// The group has a leader zone, and the store is in another.
-    pub is_outside_leader_zone: bool,
+    pub(crate) is_outside_leader_zone: bool,
     /// The round-trip time to the nearest majority of the group's voters, if it is known.
-    pub quorum_latency: Option<Duration>,
+    pub(crate) quorum_latency: Option<Duration>,
     /// The number of groups that the store leads.
-    pub leads: usize,
+    pub(crate) leads: usize,
 }
 
 impl Candidate {
     /// Returns a store of which only the health is known.
     #[must_use]
-    pub fn new(store: u64, health: StoreHealth) -> Self {
+    pub(crate) fn new(store: u64, health: StoreHealth) -> Self {
         Self {
             store,
             health,
@@ -87,7 +87,7 @@ const FAULTS: [Reason; 4] = [Reason::Drain, Reason::SlowDisk, Reason::Unsteady, 
 
 /// The policy's decision about one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub(crate) enum Choice {
     /// The leader stays. The reason is the highest by which its store is better than another one that could take over.
     Stay(Option<Reason>),
     /// The leader moves to one of these equally good stores.
@@ -96,14 +96,14 @@ pub enum Choice {
 
 /// Returns whether a store that leads `mine` groups leads too many compared with one that leads `theirs`.
 #[must_use]
-pub fn is_uneven(mine: usize, theirs: usize) -> bool {
+pub(crate) fn is_uneven(mine: usize, theirs: usize) -> bool {
     mine.saturating_sub(theirs) > DIFFERENCE_MIN.max(mine / DIFFERENCE_DIVISOR)
 }
 
 /// Decides whether the `leader` of a group stays, or moves to one of the `others`. `trusts_latencies` says that the links have been
 /// up for long enough that their round-trip times justify a move.
 #[must_use]
-pub fn choose(leader: &Candidate, others: &[Candidate], trusts_latencies: bool) -> Choice {
+pub(crate) fn choose(leader: &Candidate, others: &[Candidate], trusts_latencies: bool) -> Choice {
     let is_quorum = |voters: usize| 2 * voters > others.len() + 1;
     if leader.has_hanging_disk {
         let better: Vec<_> = others

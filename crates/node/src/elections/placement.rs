@@ -1,5 +1,5 @@
-//! Transfers the leaderships of this store that belong on another one. `elections/leader_policy.rs` in `pontoon-node` decides, and
-//! this file finds the groups to ask about and paces the transfers.
+//! Transfers the leaderships of this store that belong on another one. `leader_policy.rs` decides, and this file finds the groups
+//! to ask about and paces the transfers. The server and a managed store both run it.
 
 mod view;
 
@@ -7,10 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_node::internal::{Choice, Reason, store_health};
-use pontoon_node::meta::{GroupRecord, Registry};
-use pontoon_node::mover::is_busy;
-use pontoon_node::{LogDigest, Node};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::status::FollowerState;
@@ -18,6 +14,12 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 
 use self::view::View;
+pub use self::view::reported_leads;
+use super::leader_policy::{Choice, Reason};
+use crate::meta::{GroupRecord, Registry};
+use crate::monitoring::log_digest::LogDigest;
+use crate::mover::is_busy;
+use crate::node::Node;
 
 static TRANSFERS: LogDigest = LogDigest::new("more leaderships were transferred to better stores");
 
@@ -114,11 +116,12 @@ fn movable<'a: 'v, 'v>(
 }
 
 /// Places the leaders of this store, for ever.
-pub(crate) async fn run(node: Node, mut registry: watch::Receiver<Arc<Registry>>) {
+pub async fn place_leaders(node: Node, mut registry: watch::Receiver<Arc<Registry>>) {
     let mut pacing = Pacing::default();
     loop {
         let (now, current) = (Instant::now(), Arc::clone(&registry.borrow_and_update()));
-        if store_health(&node, node.store()).has_slow_disk {
+        node.advertise_groups_led(node.groups_led() as u64);
+        if node.health_of(node.store()).has_slow_disk {
             node.transport().note_disk_trouble();
         }
         let mut view = View::new(&node, &current);
@@ -175,7 +178,6 @@ async fn offer(node: &Node, group: GroupId, reason: Reason, successors: &[u64]) 
 
 /// Says why this store leads `group`, or why the leadership is about to move. The text continues a sentence that begins with the
 /// store's name.
-#[doc(hidden)]
 #[must_use]
 pub fn why_it_leads(node: &Node, registry: &Registry, group: &GroupRecord) -> String {
     let view = View::new(node, registry);

@@ -3,16 +3,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pontoon_node::Node;
-use pontoon_node::internal::{Candidate, Choice, choose, is_uneven, store_health};
-use pontoon_node::meta::{GroupRecord, Registry};
 use pontoon_raft_core::types::StoreId;
-use pontoon_transport::LinkReport;
+use pontoon_transport::{Direction, LinkReport, LinkStatus};
 
-use crate::net::liveness::{answers, leads};
+use crate::elections::leader_policy::{Candidate, Choice, choose, is_uneven};
+use crate::meta::{GroupRecord, Registry};
+use crate::node::Node;
 
 /// The age from which a link has had several probes. The first ones measure a store that is busy starting.
 const LINK_AGE_MIN: Duration = Duration::from_secs(6);
+
+/// Returns the number of groups that each other store last reported leading.
+#[must_use]
+pub fn reported_leads(links: &[LinkStatus]) -> BTreeMap<u64, usize> {
+    let leading = links.iter().filter(|link| link.leads > 0);
+    leading.map(|link| (link.store.0, usize::try_from(link.leads).unwrap_or(usize::MAX))).collect()
+}
 
 #[derive(Debug)]
 pub(super) struct View {
@@ -27,11 +33,11 @@ impl View {
     pub(super) fn new(node: &Node, registry: &Registry) -> Self {
         let (own, transport) = (node.store().0, node.transport());
         let links = transport.links();
-        let (reported, known) = (leads(&links), node.leaders());
+        let (reported, known) = (reported_leads(&links), node.leaders());
         let voting = || registry.stores.values().filter(|record| !record.learner);
         let reports: BTreeMap<_, _> = voting().map(|it| (it.store, transport.link_report(it.id()))).collect();
         let stores = voting().map(|record| {
-            let (store, health) = (record.store, store_health(node, record.id()));
+            let (store, health) = (record.store, node.health_of(record.id()));
             let candidate = Candidate {
                 store,
                 // A store with a full disk would decline.
@@ -43,8 +49,8 @@ impl View {
             };
             (store, candidate)
         });
-        let trusts_latencies =
-            links.iter().filter(|link| answers(link)).all(|link| link.since >= LINK_AGE_MIN);
+        let probed = |link: &&LinkStatus| link.connected && link.direction == Direction::Outbound;
+        let trusts_latencies = links.iter().filter(probed).all(|link| link.since >= LINK_AGE_MIN);
         Self { own, stores: stores.collect(), reports, trusts_latencies }
     }
 
@@ -102,9 +108,8 @@ impl View {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{DEFAULT_GROUP, StoreRecord};
-
     use super::*;
+    use crate::meta::{DEFAULT_GROUP, StoreRecord};
 
     #[test]
     fn the_latency_to_a_quorum_is_that_of_the_last_follower_that_it_needs() {
