@@ -36,7 +36,8 @@
 //! | start a store, and change the cluster's stores and groups | [`Store`], [`StoreBuilder`] |
 //! | write and read a group, from any store | [`GroupHandle`] |
 //! | define state in memory | [`MemoryState`], or `TypedState` with serde |
-//! | define state on disk | [`StateMachine`] |
+//! | define state on disk | [`StateMachine`], and `TypedCommands` with serde |
+//! | keep bulk commands from delaying others | [`with_class`] |
 //! | run several types of state in one cluster | [`StateType`], [`StoreBuilder::manage_groups`] |
 //! | change the types of commands and state | [`MemoryState::VERSION`], [`Store::finalize_upgrade`] |
 //! | back up and restore a group, or recover from quorum loss | [`Store::export_group`], [`Store::import_group`], [`Recovery`] |
@@ -45,7 +46,7 @@
 //!
 //! # Features
 //! - `tls` (default): mutual TLS between stores.
-//! - `serde`: `TypedState` and `TypedHandle`.
+//! - `serde`: `TypedState`, `TypedCommands` and `TypedHandle`.
 //! - `prometheus`: `Store::register_metrics`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -132,12 +133,13 @@ mod unknown_command;
 pub use config::NodeConfig;
 #[doc(inline)]
 pub use error::{
-    ChangeMembersError, ControlError, OpenGroupError, ProposeError, ReadError, ReplicaProblem, StartError,
-    StopReason,
+    ChangeMembersError, ControlError, OpenGroupError, ProposeError, ProposeIfError, ReadError,
+    ReplicaProblem, StartError, StopReason,
 };
 pub use node::Node;
 #[doc(hidden)]
 pub use repair::log_damage::{LogDamage, LogScrub};
+pub use requests::work_class::with_class;
 pub use state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
 #[doc(inline)]
 pub use status::GroupStatus;
@@ -148,7 +150,7 @@ pub use store::{
     Replica, ReplicaStatus, RequestId, StateType, Store, StoreBuilder, StoreError, StoreStatus,
 };
 #[cfg(feature = "serde")]
-pub use store::{TypedHandle, TypedState};
+pub use store::{TypedCommands, TypedHandle, TypedState};
 
 // Items for Pontoon's server. They stay supported, but an application does not need them.
 #[doc(hidden)]
@@ -173,12 +175,11 @@ pub use monitoring::rejections::overload_rejections;
 pub use node::{Load, Opening};
 #[doc(hidden)]
 pub use peers::features::Lacking;
-#[doc(hidden)]
-pub use requests::work_class::with_class;
 
 // Types and crates that appear in this crate's API, so that an application needs no other Pontoon dependency.
 pub use bytes::Bytes;
 pub use pontoon_flow as flow_control;
+pub use pontoon_flow::Class;
 pub use pontoon_measure as measure;
 pub use pontoon_raft_core as raft_core;
 pub use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, StoreId, Term};

@@ -28,7 +28,7 @@ impl Demand {
 /// A committed entry.
 #[derive(Clone, Debug)]
 pub struct Committed {
-    /// The entry's index, which becomes the state machine's applied index.
+    /// The entry's index, which becomes the state machine's applied index. [Batched](crate::StateType::batched) commands share one.
     pub index: LogIndex,
     /// The entry's term.
     pub term: Term,
@@ -267,4 +267,18 @@ impl MachineError {
     ) -> Self {
         Self { what: what.into(), source: Some(source.into()) }
     }
+
+    /// Creates the error of a query that this build cannot answer, although another one may. A managed store then asks the
+    /// group's other replicas, and finally returns [`ClusterError::UnknownQuery`](crate::ClusterError::UnknownQuery).
+    pub fn unknown_query(what: impl Into<String>) -> Self {
+        Self::with_source(what, UnknownQuery)
+    }
+
+    pub(crate) fn is_unknown_query(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.is::<UnknownQuery>())
+    }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("this build does not know the query")]
+struct UnknownQuery;

@@ -13,6 +13,7 @@ mod entry;
 mod error;
 mod export;
 mod handle;
+mod lookup;
 mod managed;
 mod members;
 mod memory;
@@ -20,12 +21,14 @@ mod memory;
 mod metrics;
 mod recover;
 mod replica;
+mod replica_count;
 mod replicas;
 mod sessions;
 mod snapshot_file;
 mod state_type;
 mod status;
 mod stray;
+mod tasks;
 #[cfg(feature = "serde")]
 mod typed;
 mod versions;
@@ -40,11 +43,11 @@ use pontoon_platform::sync::Mutex;
 use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 use tokio::sync::OnceCell;
-use tokio::task::JoinHandle;
 
 use self::blocking::blocking;
 use self::managed::Managed;
 use self::memory::{MemoryMachine, remove_snapshots};
+use self::tasks::Tasks;
 use crate::node::{Creation, Node};
 use crate::state_machine::StateMachine;
 
@@ -60,7 +63,7 @@ pub use sessions::Observer;
 pub use state_type::StateType;
 pub use status::{ReplicaStatus, StoreStatus};
 #[cfg(feature = "serde")]
-pub use typed::{TypedHandle, TypedState};
+pub use typed::{TypedCommands, TypedHandle, TypedState};
 
 /// One member of a cluster: a running [`Node`] that owns a data directory and serves its peers.
 ///
@@ -82,7 +85,7 @@ pub struct Store {
     /// Held while a group is opened, so that two state machines never use the same files.
     opening: Arc<Mutex<()>>,
     /// The peer listener, the certificate reloader, and the tasks of a managed store.
-    tasks: Vec<JoinHandle<()>>,
+    tasks: Tasks,
 }
 
 /// How a replica that is not in the log yet enters its group.
@@ -211,6 +214,9 @@ impl Store {
         let has_first_members = self.has_first_members;
         blocking(move || {
             let _opening = opening.lock().unwrap_or_else(PoisonError::into_inner);
+            if node.is_stopping() {
+                return Err(StoreError::Failed { reason: "it was shut down".to_owned() });
+            }
             if node.progress(group).is_some() {
                 return Err(StoreError::AlreadyOpen { group });
             }
@@ -264,24 +270,27 @@ impl Store {
         }
     }
 
-    /// Stops the node and the listener, and closes the log. Every acknowledged command is durable.
+    /// Stops the node and the listener, closes the log, and unlocks the data directory. Every acknowledged command is durable.
+    /// Requests through the store and its remaining handles fail from then on.
     ///
-    /// The data directory stays locked until all [`Replica`], [`GroupHandle`] and [`Node`] handles are dropped and the peer
-    /// connections have closed.
-    pub async fn shutdown(self) {
-        // No replica may be opened after the node has closed its groups.
-        self.node.begin_shutdown();
-        let opening = Arc::clone(&self.opening);
-        blocking(move || drop(opening.lock())).await;
-        self.node.shutdown().await;
-        for task in self.tasks {
-            task.abort();
-            let _ = task.await;
+    /// Any holder of an `Arc<Store>` can call it. Each call returns when the store has stopped.
+    pub fn shutdown(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (node, managed) = (self.node.clone(), self.managed.clone());
+        let (opening, tasks) = (Arc::clone(&self.opening), self.tasks.clone());
+        async move {
+            let stop = || async {
+                // No replica may be opened after the node has closed its groups.
+                node.begin_shutdown();
+                blocking(move || drop(opening.lock())).await;
+                node.shutdown().await;
+                tasks.abort().await;
+                if let Some(managed) = &managed {
+                    managed.readers.write().unwrap_or_else(PoisonError::into_inner).clear();
+                }
+                let log = node.log().clone();
+                blocking(move || log.release()).await;
+            };
+            tasks.stopped.get_or_init(stop).await;
         }
-        if let Some(managed) = &self.managed {
-            managed.readers.write().unwrap_or_else(PoisonError::into_inner).clear();
-        }
-        let log = self.node.log().clone();
-        blocking(move || log.close()).await;
     }
 }

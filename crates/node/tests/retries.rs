@@ -56,6 +56,9 @@ async fn a_retry_is_rejected_after_its_client_was_evicted() {
     let (id, since) = (RequestId { client: 7, sequence: 1 }, failing.applied_index().await.unwrap());
     failing.propose_since(id, since, "").await.unwrap();
 
+    let once = RequestId { client: 9, sequence: 1 };
+    failing.propose_once(once, "").await.unwrap();
+
     // The command commits, but its store stops before it responds. The retry starts when the future is polled again.
     let mut proposal = pin!(failing.propose("add"));
     assert!(futures_util::FutureExt::now_or_never(&mut proposal).is_none());
@@ -68,9 +71,41 @@ async fn a_retry_is_rejected_after_its_client_was_evicted() {
 
     // The same holds for the caller's own retries.
     assert_eq!(healthy.propose_since(id, since, "").await, Err(ClusterError::SessionExpired));
+    assert_eq!(healthy.propose_once(once, "add").await, Err(ClusterError::SessionExpired));
+    assert_eq!(healthy.propose_once(RequestId { client: 10, sequence: 1 }, "").await.unwrap()[..], [1]);
     let (fresh, now) = (RequestId { client: 8, sequence: 1 }, healthy.applied_index().await.unwrap());
     assert_eq!(healthy.propose_since(fresh, now, "").await.unwrap()[..], [1]);
     // This store's replica has stopped, so its first attempt has an outdated index.
     assert_eq!(stores[0].group("a").await.unwrap().propose("").await.unwrap()[..], [1]);
     shutdown(stores).await;
+}
+
+/// Replies to each command with the command.
+#[derive(Default)]
+struct Echo;
+
+impl MemoryState for Echo {
+    fn apply(&mut self, command: &[u8]) -> Vec<u8> {
+        command.to_vec()
+    }
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+    fn restore(_: &[u8]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(Self)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replies_are_remembered_up_to_the_configured_size() {
+    let setup = Setup::new(1);
+    let store =
+        builder(&setup, 1, &[1]).manage::<Echo>().remembered_reply_bytes(10_000).start().await.unwrap();
+    let group = in_time(store.create_group("a", 1)).await.unwrap();
+    for (bytes, repeated) in [(10_000, Ok(10_000)), (10_001, Err(ClusterError::ReplyLost))] {
+        let (id, command) = (RequestId { client: 7, sequence: bytes as u64 }, vec![1; bytes]);
+        assert_eq!(group.propose_once(id, &command).await.unwrap(), command);
+        assert_eq!(group.propose_once(id, &command).await.map(|reply| reply.len()), repeated);
+    }
+    store.shutdown().await;
 }

@@ -5,7 +5,6 @@
 use std::io;
 use std::sync::Arc;
 
-use pontoon_node::state_machine::SNAPSHOT_CHUNK_BYTES_MAX;
 use pontoon_node::storage::disk::{Disk, DiskFile};
 use pontoon_node::{Bytes, Committed, LogIndex, MachineError, SnapshotReader, SnapshotSink, StateMachine};
 use redb::{
@@ -130,7 +129,7 @@ impl StateMachine for Ledger {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Ok(Box::new(Outgoing(self.rows()?.into())))
+        Ok(Box::new(Bytes::from(self.rows()?)))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
@@ -151,14 +150,6 @@ impl StateMachine for Ledger {
 
     fn give_up(&mut self) -> Result<(), MachineError> {
         checked(|| self.replace(LogIndex::ZERO, &[]))
-    }
-}
-
-struct Outgoing(Bytes);
-
-impl SnapshotReader for Outgoing {
-    fn read(&mut self) -> io::Result<Option<Bytes>> {
-        Ok((!self.0.is_empty()).then(|| self.0.split_to(self.0.len().min(SNAPSHOT_CHUNK_BYTES_MAX))))
     }
 }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pontoon_node::storage::disk::RealDisk;
-use pontoon_node::{GroupHandle, MachineError, Store, StoreId};
+use pontoon_node::{GroupHandle, MachineError, StateType, Store, StoreId};
 
 use crate::machine::Ledger;
 
@@ -53,20 +53,20 @@ async fn main() -> Result<(), Error> {
         return Err("usage: ledger found|join ID DIR 1=HOST:PORT 2=HOST:PORT ...".into());
     };
     let members = members.iter().map(|it| member(it)).collect::<Result<Vec<_>, _>>()?;
-    let builder =
-        Store::builder(StoreId(id.parse()?), Path::new(dir).join(id), members).manage_with(|_, dir| {
-            let disk = RealDisk::new(dir)
-                .map_err(|error| MachineError::with_source("cannot open a shard", error))?;
-            let ledger = Ledger::open(Arc::new(disk))?;
-            let database = Arc::clone(&ledger.database);
-            let query = move |account: &[u8]| {
-                let account = String::from_utf8_lossy(account)
-                    .parse()
-                    .map_err(|_| MachineError::new("not an account"))?;
-                Ok(machine::balance(&database, account)?.to_string().into())
-            };
-            Ok((ledger, query))
-        });
+    let ledgers = StateType::on_disk(|_, _, dir| {
+        let disk =
+            RealDisk::new(dir).map_err(|error| MachineError::with_source("cannot open a shard", error))?;
+        let ledger = Ledger::open(Arc::new(disk))?;
+        let database = Arc::clone(&ledger.database);
+        let query = move |account: &[u8]| {
+            let account =
+                String::from_utf8_lossy(account).parse().map_err(|_| MachineError::new("not an account"))?;
+            Ok(machine::balance(&database, account)?.to_string().into())
+        };
+        Ok((ledger, query))
+    });
+    let builder = Store::builder(StoreId(id.parse()?), Path::new(dir).join(id), members);
+    let builder = builder.manage_groups("", ledgers.batched());
     let store = if mode == "join" { builder.join() } else { builder }.start().await?;
     let mut shards = Vec::new();
     for shard in 0..SHARDS {

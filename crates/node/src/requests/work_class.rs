@@ -7,8 +7,12 @@ tokio::task_local! {
     static CLASS: Class;
 }
 
-/// Runs `work` with a flow-control class, which applies to its calls of [`Node::propose`](crate::Node::propose).
-/// Tasks that it spawns do not inherit the class.
+/// Runs `work` with a flow-control class, which applies to the commands that it proposes through a
+/// [`GroupHandle`](crate::GroupHandle), a [`Replica`](crate::Replica) or the [`Node`](crate::Node). Tasks that it spawns do not
+/// inherit the class.
+///
+/// Give bulk work [`Class::Elastic`]. Its commands then wait outside the log until every live replica keeps up, so regular
+/// commands overtake them. They also have a smaller memory budget of their own. `examples/classes.rs` shows the effect.
 pub async fn with_class<F: Future>(class: Class, work: F) -> F::Output {
     CLASS.scope(class, work).await
 }

@@ -21,7 +21,7 @@ use crate::meta::{
 };
 use crate::mover::{is_busy, is_kept, is_settled};
 
-fn named<'a>(registry: &'a Registry, name: &str) -> Result<&'a GroupRecord, ClusterError> {
+pub(super) fn named<'a>(registry: &'a Registry, name: &str) -> Result<&'a GroupRecord, ClusterError> {
     registry.group_named(name).ok_or_else(|| ClusterError::NoSuchGroup { name: name.to_owned() })
 }
 
@@ -80,19 +80,25 @@ impl Store {
     /// While the cluster has fewer stores, the group has a voter on each. The group has the [version](Self::finalize_upgrade)
     /// of its state type.
     ///
+    /// An application can call it at each start. It finds an existing group without a quorum, as [`group`](Self::group) does, and
+    /// leaves a count from [`set_replicas`](Self::set_replicas) as it is.
+    ///
     /// # Errors
-    /// The name is not a DNS label or has no state type, `replicas` is 0 or differs from the existing group's, or too
-    /// many stores are down.
+    /// The name is not a DNS label or has no state type, `replicas` is 0, the group was created with another count and still has
+    /// that, or too many stores are down.
     pub async fn create_group(&self, name: &str, replicas: u32) -> Result<GroupHandle, ClusterError> {
         let managed = self.ready().await?;
         check_new_group(managed, name, replicas)?;
         let attempt = || async {
-            let (registry, alive) = (managed.current_versioned().await?, managed.observed().alive);
+            let registry = managed.current_or_local(name, managed.current_versioned()).await?;
+            let alive = managed.observed().alive;
             match registry.group_named(name) {
-                Some(group) if group.wished == replicas => return Ok(group.id()),
+                Some(group) if group.wished == replicas || group.wished as usize != group.founders.len() => {
+                    return Ok(group.id());
+                }
                 Some(group) => {
                     return Err(ClusterError::refused(format!(
-                        "the group {name:?} exists with a replica count of {}; pass that count, or call `Store::group`",
+                        "the group {name:?} exists with a replica count of {}; pass that count, or call `Store::set_replicas`",
                         group.wished
                     )));
                 }
@@ -112,23 +118,22 @@ impl Store {
                 Err(error) => Err(error),
             }
         };
-        Ok(GroupHandle::new(Arc::clone(managed), managed.retry(attempt).await?, name))
+        Ok(GroupHandle::new(Arc::clone(managed), self.retry_from_start(managed, attempt).await?, name))
     }
 
     /// Returns the group of that name. Keep the handle, because this call consults a quorum of the registry. Without
-    /// one, it uses this store's copy.
+    /// one, it uses this store's copy. If a restarted store's copy lacks the group, the call waits for the other stores, up to the
+    /// [management timeout](crate::StoreBuilder::management_timeout).
     ///
     /// # Errors
     /// The group does not exist.
     pub async fn group(&self, name: &str) -> Result<GroupHandle, ClusterError> {
         let managed = self.ready().await?;
         let attempt = || async {
-            match managed.current().await {
-                Ok(registry) => named(&registry, name).map(GroupRecord::id),
-                Err(error) => managed.registry().group_named(name).map(GroupRecord::id).ok_or(error),
-            }
+            let registry = managed.current_or_local(name, managed.current()).await?;
+            named(&registry, name).map(GroupRecord::id)
         };
-        Ok(GroupHandle::new(Arc::clone(managed), managed.retry(attempt).await?, name))
+        Ok(GroupHandle::new(Arc::clone(managed), self.retry_from_start(managed, attempt).await?, name))
     }
 
     /// Returns all groups by name, from this store's copy of the registry. Empty if the cluster is not managed.

@@ -18,10 +18,10 @@ use super::error::ClusterError;
 /// A group is busy while a handle has this many commands in flight. With fewer, a batch costs more than it saves.
 const BUSY_COMMANDS: usize = 4;
 /// The largest command that joins a batch.
-const COMMAND_BYTES_MAX: usize = 2 << 10;
+const COMMAND_BYTES_MAX: usize = 8 << 10;
 /// A batch is full at either limit. It stays below the size at which flow control treats an entry as large.
 const FULL_COMMANDS: usize = 512;
-const FULL_BYTES: usize = 56 << 10;
+const FULL_BYTES: usize = 51 << 10;
 /// A growing batch yields to the runtime at most this often. Each time, tokio runs a few dozen tasks.
 const YIELDS_MAX: usize = 8;
 /// A batch that is not full waits while this many commands are in flight. The CPU then limits the group, and fewer rounds save most.
@@ -179,14 +179,14 @@ mod tests {
         assert!(join(1).is_none(), "the group is not busy");
         let _busy = batcher.count(BUSY_COMMANDS);
         assert!(join(COMMAND_BYTES_MAX + 1).is_none());
-        let mut callers: Vec<_> = (0..29).map(|_| join(COMMAND_BYTES_MAX).unwrap()).collect();
+        let mut callers: Vec<_> = (0..8).map(|_| join(COMMAND_BYTES_MAX).unwrap()).collect();
 
         let mut opened = opened.into_inner().unwrap();
         let mut full = opened.remove(0).close().await;
-        assert!(full.len() == 28 && full.commands.len() + 100 < ENTRY_BYTES_MAX);
+        assert!(full.len() == 7 && full.commands.len() + 100 < ENTRY_BYTES_MAX);
         drop(opened);
         assert!(matches!(callers.pop().unwrap().now_or_never(), Some(Err(_))));
-        callers.drain(..27);
+        callers.drain(..6);
         assert!(full.abandoned().now_or_never().is_none());
         drop(callers);
         assert!(full.abandoned().now_or_never().is_some());

@@ -25,14 +25,17 @@ use super::managed::Managed;
 use super::members::{Peers, move_replicas};
 use super::memory::MemoryState;
 use super::recover::is_lost;
+use super::replica::COMMAND_BYTES_MAX;
 use super::replicas::Replicas;
-use super::sessions::Observer;
+use super::sessions::{Observer, REPLY_BYTES_DEFAULT};
 use super::state_type::{StateType, StateTypes, supported_versions};
 use super::stray::{self, Verdict};
+use super::tasks::Tasks;
 use super::versions::announce_build;
 use super::wire::Roster;
 use super::{Store, bootstrap};
 use crate::config::NodeConfig;
+use crate::elections::placement::place_leaders;
 use crate::error::OpenGroupError;
 use crate::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord, check_group_name};
 use crate::node::Node;
@@ -51,6 +54,7 @@ struct Management {
     state_types: StateTypes,
     timeout: Duration,
     compare_interval: Duration,
+    reply_bytes_max: usize,
     observer: Option<Observer>,
 }
 
@@ -70,6 +74,9 @@ impl Management {
             return Some(
                 "a prefix of `manage_groups` must be the start of a group's name: lower-case letters, digits and hyphens",
             );
+        }
+        if self.reply_bytes_max > COMMAND_BYTES_MAX {
+            return Some("`remembered_reply_bytes` must be at most 4 MiB");
         }
         (self.timeout.is_zero() || self.compare_interval.is_zero())
             .then_some("`management_timeout` and `compare_interval` must be above zero")
@@ -123,6 +130,7 @@ impl StoreBuilder {
                 state_types: BTreeMap::new(),
                 timeout: MANAGEMENT_TIMEOUT_DEFAULT,
                 compare_interval: COMPARE_INTERVAL_DEFAULT,
+                reply_bytes_max: REPLY_BYTES_DEFAULT,
                 observer: None,
             },
             joins: false,
@@ -172,6 +180,14 @@ impl StoreBuilder {
     /// leads. A group applies no commands while it hashes its state. Default: 10 minutes.
     pub fn compare_interval(mut self, interval: Duration) -> Self {
         self.management.compare_interval = interval;
+        self
+    }
+
+    /// Sets the size of the largest reply that this store's replicas keep for a retry, up to 4 MiB. The retry of a command with a
+    /// larger one gets [`ClusterError::ReplyLost`](crate::ClusterError::ReplyLost). A group keeps the last reply of each of up to
+    /// 65,536 clients, in memory and in its snapshots. Default: 4 KiB.
+    pub fn remembered_reply_bytes(mut self, bytes: usize) -> Self {
+        self.management.reply_bytes_max = bytes;
         self
     }
 
@@ -255,10 +271,10 @@ impl StoreBuilder {
         let mut server_tls = None;
         #[cfg(feature = "tls")]
         if let Some((certificate, authority)) = self.tls.take() {
-            let server = pontoon_tls::ServerTls::load(certificate.clone(), Some(authority.clone()))?;
             let client = pontoon_tls::ClientTls::load(authority, Some(certificate))?;
+            let server = client.peer_listener()?;
             let reloaders = vec![server.reloader(), client.reloader()];
-            server_tls = Some((server.for_peers(), reloaders));
+            server_tls = Some((server, reloaders));
             transport.tls = Some(client);
         }
         let allows_remote = transport.tls.is_some() || self.allow_plaintext;
@@ -277,7 +293,7 @@ impl StoreBuilder {
                 bound.map_err(|source| StoreError::Listen { address, source })?
             }
         };
-        let mut store = self.open(members, transport, allows_remote).await?;
+        let store = self.open(members, transport, allows_remote).await?;
         // A server with a shutdown signal closes its connections when its task is aborted. Otherwise another store's idle
         // connection would keep the data directory locked.
         let router = pontoon_transport::server_builder()
@@ -398,7 +414,7 @@ impl StoreBuilder {
             managed: None,
             introduced: OnceCell::new(),
             opening: Arc::default(),
-            tasks: Vec::new(),
+            tasks: Tasks::default(),
         };
         // Register the peers before serving connections, because the transport rejects stores that it does
         // not know.
@@ -463,6 +479,9 @@ impl Store {
             allows_remote,
             state_types: management.state_types,
             management_timeout: management.timeout,
+            reply_bytes_max: management.reply_bytes_max,
+            started: tokio::time::Instant::now(),
+            has_read_registry: false.into(),
             readers: RwLock::default(),
             importing: Mutex::default(),
             clients: Clients::default(),
@@ -475,6 +494,7 @@ impl Store {
             tokio::spawn(Peers { managed: Arc::clone(&managed), roster, own }.run()),
             tokio::spawn(announce_build(Arc::clone(&managed))),
             tokio::spawn(move_replicas(Arc::clone(&managed))),
+            tokio::spawn(place_leaders(self.node.clone(), managed.registry.clone())),
             tokio::spawn(compare_periodically(Arc::clone(&managed), management.compare_interval)),
             tokio::spawn(self.node.clone().discover_peers(managed.registry.clone(), move |_, address| {
                 (host(address).is_some() && (allows_remote || is_loopback(address)))

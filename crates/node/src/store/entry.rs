@@ -4,13 +4,15 @@
 //! | entry | content |
 //! |---|---|
 //! | a command | the command, the client (8 bytes), the sequence number (8), `PNS1` |
+//! | a command of a client that must not have been evicted | as a command, with `PNSO` |
+//! | a command with a prerequisite | the command, the prerequisite (8), the client (8), the sequence number (8), `PNSC` |
 //! | a batch of commands | each command's length (4) and bytes, the client (8), the sequence number (8), `PNSB` |
 //! | a command or batch that can expire | its entry, an index that precedes all its attempts (8), `PNS2` |
 //! | the group's version | the version (4), `PNSV` |
 //! | a request to hash the state | `PNSH` |
 //!
-//! A group gets a version entry before its first command, and before the first command of each later version (`versions.rs`). The
-//! tags `PNS` with any other digit or capital letter are reserved for later releases.
+//! A group gets a version entry before its first command, and before the first command of each later version (`versions.rs`).
+//! `PNSO` and `PNSC` need the cluster version 0.5. The tags `PNS` with any other digit or capital letter are reserved for later releases.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_raft_core::types::LogIndex;
@@ -18,6 +20,8 @@ use pontoon_raft_core::types::LogIndex;
 use crate::state_machine::Committed;
 
 const COMMAND: &[u8; 4] = b"PNS1";
+const ONCE: &[u8; 4] = b"PNSO";
+const CONDITIONAL: &[u8; 4] = b"PNSC";
 const BATCH: &[u8; 4] = b"PNSB";
 const EXPIRING: &[u8; 4] = b"PNS2";
 const VERSION: &[u8; 4] = b"PNSV";
@@ -27,6 +31,8 @@ pub(super) const HASH: &[u8; 4] = b"PNSH";
 const REPLIED: u8 = 0;
 pub(super) const REPLY_LOST: u8 = 1;
 const EXPIRED: u8 = 2;
+pub(super) const CLIENT_FORGOTTEN: u8 = 3;
+pub(super) const BAD_PREREQUISITE: u8 = 4;
 
 /// The encoded length of an unknown reply.
 pub(super) const NO_REPLY: u32 = u32::MAX;
@@ -45,13 +51,38 @@ pub struct RequestId {
 impl RequestId {
     /// Returns the entry of a command with this id. The state machine gets `command` followed by `suffix`.
     pub(super) fn attach(self, command: &[u8], suffix: &[u8]) -> Bytes {
-        [command, suffix, &self.client.to_le_bytes(), &self.sequence.to_le_bytes(), COMMAND].concat().into()
+        self.attach_guarded(command, suffix, Guard::None)
+    }
+
+    /// Like [`attach`](Self::attach), for a command that the replicas apply only if `guard` allows it.
+    pub(super) fn attach_guarded(self, command: &[u8], suffix: &[u8], guard: Guard) -> Bytes {
+        let (field, tag): (&[u8], _) = match guard {
+            Guard::None => (&[], COMMAND),
+            Guard::NotForgotten => (&[], ONCE),
+            Guard::Prerequisite(index) => (&index.0.to_le_bytes(), CONDITIONAL),
+        };
+        [command, suffix, field, &self.client.to_le_bytes(), &self.sequence.to_le_bytes(), tag]
+            .concat()
+            .into()
     }
 
     /// Returns the entry of a batch with this id.
-    pub(super) fn attach_to_batch(self, commands: &[u8]) -> Bytes {
-        [commands, &self.client.to_le_bytes(), &self.sequence.to_le_bytes(), BATCH].concat().into()
+    pub(super) fn attach_to_batch(self, mut commands: Vec<u8>) -> Bytes {
+        commands.put_u64_le(self.client);
+        commands.put_u64_le(self.sequence);
+        commands.put_slice(BATCH);
+        commands.into()
     }
+}
+
+/// The condition under which the replicas apply a command that is no duplicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Guard {
+    None,
+    /// The group has not evicted the client's session.
+    NotForgotten,
+    /// The group has applied no command after this index.
+    Prerequisite(LogIndex),
 }
 
 /// Appends a command to a batch, or a reply to a batch's reply. The item consists of `parts`; `None` is an unknown reply.
@@ -90,11 +121,29 @@ fn split<'a, const N: usize>(entry: &'a [u8], tag: &[u8; 4]) -> Option<(&'a [u8]
     entry.strip_suffix(tag)?.split_last_chunk()
 }
 
+/// Splits the entry of a command or a batch, without the index at which it expires.
+fn split_command(entry: &[u8]) -> Option<(&[u8], RequestId, Guard)> {
+    let tag = entry.last_chunk()?;
+    let (start, id) = split::<16>(entry, tag)?;
+    let (command, guard) = match tag {
+        COMMAND | BATCH => (start, Guard::None),
+        ONCE => (start, Guard::NotForgotten),
+        CONDITIONAL => {
+            let (command, index) = start.split_last_chunk()?;
+            (command, Guard::Prerequisite(LogIndex(u64::from_le_bytes(*index))))
+        }
+        _ => return None,
+    };
+    let mut id = &id[..];
+    Some((command, RequestId { client: id.get_u64_le(), sequence: id.get_u64_le() }, guard))
+}
+
 /// A decoded entry.
 pub(super) enum Entry {
     Command {
         id: RequestId,
         since: Option<LogIndex>,
+        guard: Guard,
         command: Bytes,
         /// Whether `command` holds several commands, as [`Items`].
         is_batch: bool,
@@ -110,12 +159,10 @@ impl Entry {
         let Some(bytes) = &entry.command else { return Self::Plain(None) };
         let expiring = split(bytes, EXPIRING);
         let identified = expiring.map_or(&bytes[..], |(start, _)| start);
-        let is_batch = identified.ends_with(BATCH);
-        if let Some((command, id)) = split::<16>(identified, if is_batch { BATCH } else { COMMAND }) {
-            let mut id = &id[..];
-            let id = RequestId { client: id.get_u64_le(), sequence: id.get_u64_le() };
+        if let Some((command, id, guard)) = split_command(identified) {
             let since = expiring.map(|(_, since)| LogIndex(u64::from_le_bytes(*since)));
-            return Self::Command { id, since, command: bytes.slice(..command.len()), is_batch };
+            let (command, is_batch) = (bytes.slice(..command.len()), identified.ends_with(BATCH));
+            return Self::Command { id, since, guard, command, is_batch };
         }
         match split(bytes, VERSION) {
             Some(([], version)) => Self::Version(u32::from_le_bytes(*version)),
@@ -134,12 +181,13 @@ impl Entry {
         matches!(command, [.., b'P', b'N', b'S', b'0'..=b'9' | b'A'..=b'Z'])
     }
 
-    /// Returns the application's command, if the entry has exactly one.
-    pub(super) fn into_command(self) -> Option<Bytes> {
+    /// Returns the application's commands; `None` stands for an entry without one.
+    pub(super) fn into_commands(self) -> Vec<Option<Bytes>> {
         match self {
-            Self::Command { command, is_batch, .. } => (!is_batch).then_some(command),
-            Self::Plain(command) => command,
-            Self::Version(_) | Self::Hash => None,
+            Self::Command { command, is_batch: true, .. } => Items(command).collect(),
+            Self::Command { command, .. } => vec![Some(command)],
+            Self::Plain(command) => vec![command],
+            Self::Version(_) | Self::Hash => vec![None],
         }
     }
 }
@@ -174,6 +222,10 @@ pub(super) enum Reply {
     Lost,
     /// See [`expired_reply`].
     Expired(LogIndex),
+    /// [`Guard::NotForgotten`] does not hold.
+    ClientForgotten,
+    /// [`Guard::Prerequisite`] does not hold.
+    BadPrerequisite,
 }
 
 impl Reply {
@@ -181,6 +233,8 @@ impl Reply {
         match reply.last() {
             Some(&REPLIED) => Self::Applied(reply.slice(..reply.len() - 1)),
             Some(&EXPIRED) => Self::Expired(LogIndex(reply.try_get_u64_le().unwrap_or(0))),
+            Some(&CLIENT_FORGOTTEN) => Self::ClientForgotten,
+            Some(&BAD_PREREQUISITE) => Self::BadPrerequisite,
             _ => Self::Lost,
         }
     }

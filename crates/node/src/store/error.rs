@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 
-use crate::error::{OpenGroupError, ProposeError, ReplicaProblem, StartError};
+use crate::error::{OpenGroupError, ProposeError, ProposeIfError, ReplicaProblem, StartError};
 use crate::lineage::LineageError;
 
 /// A store cannot start, open a group or continue.
@@ -170,6 +170,9 @@ pub enum CommandError {
     /// The replica was removed from its group, or has no quorum because initial voters differ. Nothing was proposed.
     #[error(transparent)]
     Replica(ReplicaProblem),
+    /// The log has a command after the [prerequisite](crate::Replica::propose_if). Nothing was proposed.
+    #[error("{}", ProposeIfError::BadPrerequisite)]
+    BadPrerequisite,
     /// The node rejected the command, or does not know its outcome.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -180,7 +183,7 @@ impl CommandError {
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         match self {
-            Self::TooLarge { .. } | Self::Invalid { .. } | Self::Replica(_) => false,
+            Self::TooLarge { .. } | Self::Invalid { .. } | Self::Replica(_) | Self::BadPrerequisite => false,
             Self::Propose(error) => error.status().executed().is_none(),
         }
     }
@@ -205,7 +208,7 @@ pub enum ClusterError {
         /// The cause and its remedy.
         reason: String,
     },
-    /// All retries have failed, or the store has stopped.
+    /// All retries have failed, the call has timed out, or the store has stopped.
     #[error("unavailable: {reason}")]
     Unavailable {
         /// The error of the last attempt.
@@ -214,16 +217,20 @@ pub enum ClusterError {
         outcome_is_unknown: bool,
     },
     /// The command was not applied again, because its request id has been used. The first reply is no longer known: it
-    /// was larger than 4 KiB, the replica has restarted since, or the client has sent a later command.
+    /// exceeded [`remembered_reply_bytes`](crate::StoreBuilder::remembered_reply_bytes), the replica has restarted since, or the
+    /// client has sent a later command.
     #[error("the command was not applied again, and its first reply is no longer known")]
     ReplyLost,
-    /// A retry was not applied, because the group may have evicted the record of an earlier attempt. That attempt may
+    /// The command was not applied now, because the group may have evicted the record of an earlier attempt. Such an attempt may
     /// have been applied, and no further retry can tell.
     #[error(
-        "the retry was rejected, because the group may have forgotten an earlier attempt; read the state to learn \
-         whether the command was applied"
+        "the command was rejected, because the group may have forgotten its client; read the state to learn whether an \
+         earlier attempt was applied, and send new commands with a new client id"
     )]
     SessionExpired,
+    /// The group has applied a command after the [prerequisite](crate::GroupHandle::propose_if). This one was not applied.
+    #[error("{}", ProposeIfError::BadPrerequisite)]
+    BadPrerequisite,
     /// The command is newer than its group's version. Nothing was proposed.
     #[error(
         "the command needs version {required}, and the group has version {current}; upgrade all stores, then call \

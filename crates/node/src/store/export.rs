@@ -13,6 +13,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
@@ -40,7 +41,9 @@ const CHECKSUM_BYTES: u64 = 4;
 fn write_file(path: &Path, index: LogIndex, mut snapshot: Box<dyn SnapshotReader>) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
-    let (mut file, header) = (File::create(&temporary)?, [*MAGIC, index.0.to_le_bytes()].concat());
+    // The state may be confidential, and the file may be outside the data directory.
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    let header = [*MAGIC, index.0.to_le_bytes()].concat();
     let mut checksum = crc32c::crc32c(&header);
     file.write_all(&header)?;
     while let Some(chunk) = snapshot.read()? {
@@ -99,7 +102,7 @@ impl Drop for Importing {
 
 impl Store {
     /// Writes a group's state to a file, and returns its applied index. The state includes every command acknowledged
-    /// before the call, the group's version, and its request ids. An existing file is replaced atomically.
+    /// before the call, the group's version, and its request ids. An existing file is replaced atomically. Only its owner can read the new one.
     ///
     /// # Errors
     /// This store is not one of the group's [`stores`](GroupHandle::stores), the group has no quorum, or the file cannot
@@ -180,7 +183,8 @@ impl Store {
     }
 }
 
-/// Records an imported group whose initial voters are this store and the least loaded others that are up.
+/// Records an imported group whose initial voters are this store and the least loaded others. One is on a store that is down
+/// only if the group needs more stores, and gets the state when that store returns.
 async fn create_imported(managed: &Managed, name: &str, replicas: u32) -> Result<GroupRecord, ClusterError> {
     let (registry, alive, own) =
         (managed.current_versioned().await?, managed.observed().alive, managed.node.store().0);
@@ -195,9 +199,10 @@ async fn create_imported(managed: &Managed, name: &str, replicas: u32) -> Result
     }
     stores.sort_by_key(|store| (*store != own, !alive.contains(store), registry.groups.replicas_on(*store)));
     let others = stores.split_off(stores.len().min(replicas as usize));
-    if let Some(down) = stores.iter().find(|store| !alive.contains(store)) {
+    let down = Vec::from_iter(stores.iter().filter(|store| !alive.contains(store)));
+    if 2 * down.len() >= stores.len() {
         return Err(ClusterError::unavailable(&format!(
-            "store {down} is down; start it, or import fewer replicas"
+            "the group would have no quorum, because the stores {down:?} are down; start them"
         )));
     }
     if managed.has_state_types(&registry) {

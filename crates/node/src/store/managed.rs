@@ -4,10 +4,12 @@
 //! voters. `replicas.rs` and `members.rs` make this store follow the registry, and `admin.rs` changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_flow::Class;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 use pontoon_transport::calls::{CallService, Caller};
 use pontoon_transport::internal::check_release;
@@ -42,6 +44,8 @@ pub(super) struct Reader {
     pub(super) supported: u32,
     /// A session keeps the replies of a whole batch, so batches have client ids of their own, of which they need few.
     pub(super) batch_clients: Clients,
+    /// The number of times that the state was discarded.
+    pub(super) discards: Arc<AtomicU64>,
 }
 
 impl Reader {
@@ -60,6 +64,10 @@ pub(super) struct Managed {
     pub(super) allows_remote: bool,
     pub(super) state_types: StateTypes,
     pub(super) management_timeout: Duration,
+    pub(super) reply_bytes_max: usize,
+    pub(super) started: Instant,
+    /// Whether a quorum of the registry has confirmed a read since the start.
+    pub(super) has_read_registry: AtomicBool,
     pub(super) readers: RwLock<BTreeMap<GroupId, Arc<Reader>>>,
     /// The names of the groups that this store is importing.
     pub(super) importing: Mutex<BTreeSet<String>>,
@@ -127,15 +135,19 @@ impl Managed {
     where
         F: Future<Output = Result<T, ClusterError>>,
     {
-        self.retry_with(|_| attempt()).await
+        self.retry_with(self.retry_timeout(), |_| attempt()).await
     }
 
-    /// Like [`retry`](Self::retry). The argument of `attempt` is whether an earlier attempt may have taken effect.
-    pub(super) async fn retry_with<T, F>(&self, mut attempt: impl FnMut(bool) -> F) -> Result<T, ClusterError>
+    /// Like [`retry`](Self::retry), for the time `limit`. The argument of `attempt` is whether an earlier attempt may have taken effect.
+    pub(super) async fn retry_with<T, F>(
+        &self,
+        limit: Duration,
+        mut attempt: impl FnMut(bool) -> F,
+    ) -> Result<T, ClusterError>
     where
         F: Future<Output = Result<T, ClusterError>>,
     {
-        let deadline = Instant::now() + self.retry_timeout();
+        let began = Instant::now();
         let (mut backoff, mut was_unknown) = (BACKOFF_MIN, false);
         loop {
             let reason = match attempt(was_unknown).await {
@@ -149,7 +161,7 @@ impl Managed {
                 }
                 result => return result,
             };
-            if Instant::now() >= deadline || self.node.is_stopping() {
+            if began.elapsed() >= limit || self.node.is_stopping() {
                 return Err(ClusterError::Unavailable { reason, outcome_is_unknown: was_unknown });
             }
             tokio::time::sleep(backoff).await;
@@ -162,6 +174,7 @@ impl Managed {
         let unavailable =
             |error| ClusterError::unavailable(&format!("the cluster's registry has no quorum: {error}"));
         self.node.read_barrier(META_GROUP).await.map_err(unavailable)?;
+        self.has_read_registry.store(true, Ordering::Relaxed);
         Ok(self.registry())
     }
 
@@ -211,6 +224,26 @@ impl Managed {
         if Arc::ptr_eq(&before, &self.reader(group)?) { Ok((before, index)) } else { Err(state_replaced()) }
     }
 
+    /// Answers a query on this store, linearizably unless it `is_stale`.
+    async fn query(&self, group: GroupId, query: Bytes, is_stale: bool) -> Result<Bytes, ClusterError> {
+        let reader = self.reader(group)?;
+        let discards = reader.discards.load(Ordering::SeqCst);
+        let index = if is_stale {
+            let applied = self.node.progress(group).map(|(_, applied)| applied);
+            let is_empty =
+                || ClusterError::unavailable(&"the replica has not received the group's state yet");
+            applied.filter(|applied| *applied > LogIndex::ZERO).ok_or_else(is_empty)?
+        } else {
+            self.node.read_barrier(group).await.map_err(|error| ClusterError::unavailable(&error))?
+        };
+        let answer = (reader.query)(index, query).await;
+        // A state on disk answers from whatever it holds, and the index may be that of a replica that was opened since.
+        if reader.discards.load(Ordering::SeqCst) != discards || !Arc::ptr_eq(&reader, &self.reader(group)?) {
+            return Err(state_replaced());
+        }
+        answer?.map(Bytes::from).ok_or_else(state_replaced)
+    }
+
     /// Commits the version entry that must precede a command. The command is not proposed yet, so its outcome is known.
     async fn write_version(&self, group: GroupId, version: u32) -> Result<(), ClusterError> {
         match self.node.propose(group, version_entry(version)).await.map_err(ClusterError::from) {
@@ -231,12 +264,10 @@ impl Managed {
                     }
                     entry = expiring_entry(&entry, LogIndex(since));
                 }
-                Ok(self.node.propose(group, entry).await?)
+                let class = if request.is_elastic { Class::Elastic } else { Class::Regular };
+                Ok(self.node.propose_as(group, class, entry).await?)
             }
-            Call::Query(query) => {
-                let (reader, index) = self.current_reader(group).await?;
-                (reader.query)(index, query).await?.map(Bytes::from).ok_or_else(state_replaced)
-            }
+            Call::Query(query) => self.query(group, query, request.is_stale).await,
             Call::Inspect(()) => {
                 let (reader, applied) = self.current_reader(group).await?;
                 let Summary { version, hash: (LogIndex(hash_index), hash), .. } = reader.summary();

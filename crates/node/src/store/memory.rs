@@ -10,9 +10,7 @@ use tokio::sync::Notify;
 
 use super::error::StoreError;
 use super::snapshot_file::SnapshotFile;
-use crate::state_machine::{
-    Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink, StateMachine,
-};
+use crate::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
 
 /// The capacity that is reserved for each reply of a batch.
 const TYPICAL_REPLY_BYTES: usize = 128;
@@ -257,7 +255,7 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Ok(Box::new(Chunks(self.shared.lock().applied.state.snapshot().into())))
+        Ok(Box::new(Bytes::from(self.shared.lock().applied.state.snapshot())))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
@@ -281,16 +279,6 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
         self.current.remove().map_err(|error| self.current.error("delete", error))?;
         *self.shared.lock().applied = Applied::default();
         Ok(())
-    }
-}
-
-/// The unsent remainder of a snapshot.
-struct Chunks(Bytes);
-
-impl SnapshotReader for Chunks {
-    fn read(&mut self) -> io::Result<Option<Bytes>> {
-        let len = self.0.len().min(SNAPSHOT_CHUNK_BYTES_MAX);
-        Ok((len > 0).then(|| self.0.split_to(len)))
     }
 }
 

@@ -19,7 +19,7 @@ use super::sessions::Deduplicated;
 use super::wire::Roster;
 use crate::error::describe;
 use crate::meta::internal::Versions;
-use crate::meta::{GroupKind, GroupRecord, META_GROUP, Registry, RegistryMachine};
+use crate::meta::{ClusterVersion, GroupKind, GroupRecord, META_GROUP, Registry, RegistryMachine};
 use crate::node::{Creation, Node};
 use crate::reconcile::{Event, Host, HostError, Placed, Reconciler, open_replicas};
 use crate::state_machine::StateMachine;
@@ -124,11 +124,14 @@ impl Replicas {
         let (machine, query) = (state_type.open)(group, &record.name, &dir.join("state"))?;
         let mut machine = Deduplicated::open(&dir, group, machine, state_type.version)?;
         machine.observer.clone_from(&self.managed.observer);
+        (machine.reply_bytes_max, machine.may_run_long) =
+            (self.managed.reply_bytes_max, state_type.may_run_long);
         let reader = Reader {
             query,
             summary: machine.summary(),
             supported: state_type.version,
             batch_clients: Clients::default(),
+            discards: Arc::clone(&machine.discards),
         };
         Ok((Box::new(machine), reader))
     }
@@ -164,7 +167,13 @@ impl Replicas {
             group,
             create: Some(own),
             hard_state: Some(HardState { term, voted_for: Some(own) }),
-            snapshot: Some(SnapshotMeta { index: machine.applied(), term, configuration, election_timer_ms, last_command: None }),
+            snapshot: Some(SnapshotMeta {
+                index: machine.applied(),
+                term,
+                configuration,
+                election_timer_ms,
+                last_command: None,
+            }),
             ..GroupWrite::default()
         };
         node.log().commit(Batch { groups: vec![write] })?;
@@ -177,6 +186,10 @@ impl Replicas {
     fn check_imported(&self, name: &str, reader: &Reader) -> Result<(), HostError> {
         let (registry, version) = (self.managed.registry(), reader.summary().version.unwrap_or(0));
         let finalized = self.managed.finalized_version(&registry, name)?;
+        if reader.summary().tracks_evictions && self.node().require(&registry, ClusterVersion::V0_5).is_err()
+        {
+            return Err("it needs the cluster version 0.5; call `Store::finalize_upgrade` first".into());
+        }
         if version <= finalized || !self.managed.has_state_types(&registry) {
             return Ok(());
         }

@@ -8,20 +8,24 @@
 //!
 //! The table is bounded, so a retry can outlive the session of its first attempt. Each command therefore comes with an
 //! index that precedes all its attempts, and the replicas reject it if sessions from after that index may have been evicted.
-//! Only a table with a version records that horizon, so a version entry precedes the first such command.
+//! Only a table with a version records that horizon, so a version entry precedes the first such command. A caller's own retries
+//! have no such index, so the table also keeps a filter of the clients that it has evicted.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry as Slot;
+mod evicted;
+mod table;
+
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 
-use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
-use pontoon_platform::hash::RandomState;
+use bytes::Bytes;
 use pontoon_platform::sync::{Mutex, MutexGuard};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
-use super::entry::{Entry, Items, NO_REPLY, REPLY_LOST, RequestId, expired_reply, put_reply};
+pub(super) use self::table::Summary;
+use self::table::Table;
+use super::entry::{Entry, Items, RequestId, expired_reply, put_reply};
 use super::snapshot_file::SnapshotFile;
 use super::state_type::check_version;
 use crate::state_machine::{
@@ -30,122 +34,10 @@ use crate::state_machine::{
 };
 use crate::unknown_command::UnknownCommand;
 
-/// The number of clients that a group remembers. Beyond it, the least recently active quarter is evicted. Replicas
-/// must agree on this value.
-const SESSIONS_MAX: usize = 1 << 16;
-/// The largest reply to one command that is kept for a retry.
-const REPLY_BYTES_MAX: usize = 4 << 10;
-/// The size of the version and the horizon, which follow the sessions if the group has a version. They are shorter than
-/// a session.
-const TRAILER_BYTES: usize = 12;
-
-/// The part of a replica's table that requests consult without waiting for the apply worker.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Summary {
-    /// The highest version entry in the group's log.
-    pub(super) version: Option<u32>,
-    /// Every evicted session was last used before this index.
-    pub(super) horizon: LogIndex,
-    /// The index of the latest [`Entry::Hash`], and the hash of the state at that index. Not replicated.
-    pub(super) hash: (LogIndex, Option<u64>),
-}
+/// The default of the largest reply to one command that is kept for a retry.
+pub(super) const REPLY_BYTES_DEFAULT: usize = 4 << 10;
 
 pub(super) type SharedSummary = Arc<Mutex<Summary>>;
-
-#[derive(Debug)]
-struct Session {
-    sequence: u64,
-    /// The entry that had this sequence number first.
-    index: LogIndex,
-    /// The reply, including its last byte; empty if it is unknown. The client's next command reuses the buffer.
-    reply: Vec<u8>,
-}
-
-#[derive(Debug, Default)]
-struct Table {
-    sessions: HashMap<u64, Session, RandomState>,
-    summary: Summary,
-}
-
-impl Table {
-    /// Records a command, and returns `false` if it is a duplicate.
-    fn admit(&mut self, id: RequestId, index: LogIndex) -> bool {
-        match self.sessions.entry(id.client) {
-            Slot::Occupied(last) if id.sequence <= last.get().sequence => return false,
-            Slot::Occupied(last) => {
-                let last = last.into_mut();
-                (last.sequence, last.index) = (id.sequence, index);
-                last.reply.clear();
-            }
-            Slot::Vacant(new) => _ = new.insert(Session { sequence: id.sequence, index, reply: Vec::new() }),
-        }
-        if self.sessions.len() > SESSIONS_MAX {
-            let mut indexes: Vec<_> = self.sessions.values().map(|session| session.index).collect();
-            let (_, oldest_kept, _) = indexes.select_nth_unstable(SESSIONS_MAX / 4);
-            self.sessions.retain(|_, session| session.index >= *oldest_kept);
-            self.summary.horizon = *oldest_kept;
-        }
-        true
-    }
-
-    /// Sets the horizon from the sessions alone, because a table without a version does not record it. The result is
-    /// the same on every replica, and never too low.
-    fn derive_horizon(&mut self) {
-        let may_have_evicted = self.sessions.len() > SESSIONS_MAX - SESSIONS_MAX / 4;
-        let oldest = self.sessions.values().map(|session| session.index).min();
-        self.summary.horizon = oldest.filter(|_| may_have_evicted).unwrap_or_default();
-    }
-
-    /// Keeps the replies of an entry that was just executed, if it is the client's latest.
-    fn record(&mut self, id: RequestId, replies: &[Bytes], is_batch: bool) {
-        if let Some(session) = self.sessions.get_mut(&id.client).filter(|it| it.sequence == id.sequence) {
-            put_reply(&mut session.reply, replies, is_batch, REPLY_BYTES_MAX);
-        }
-    }
-
-    /// Returns the reply to a duplicate, including its last byte.
-    fn recorded(&self, id: RequestId) -> Bytes {
-        let session =
-            self.sessions.get(&id.client).filter(|it| it.sequence == id.sequence && !it.reply.is_empty());
-        Bytes::copy_from_slice(session.map_or(&[REPLY_LOST], |session| &session.reply))
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        let (mut out, mut sessions) = (Vec::new(), Vec::from_iter(&self.sessions));
-        sessions.sort_unstable_by_key(|(client, _)| **client);
-        for (client, session) in sessions {
-            out.put_u64_le(*client);
-            out.put_u64_le(session.sequence);
-            out.put_u64_le(session.index.0);
-            out.put_u32_le(if session.reply.is_empty() { NO_REPLY } else { session.reply.len() as u32 });
-            out.put_slice(&session.reply);
-        }
-        if let Some(version) = self.summary.version {
-            out.put_u32_le(version);
-            out.put_u64_le(self.summary.horizon.0);
-        }
-        out
-    }
-
-    fn decode(mut bytes: &[u8]) -> Result<Self, TryGetError> {
-        let mut table = Self::default();
-        while !bytes.is_empty() && bytes.len() != TRAILER_BYTES {
-            let (client, sequence) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
-            let (index, len) = (LogIndex(bytes.try_get_u64_le()?), bytes.try_get_u32_le()?);
-            let requested = if len == NO_REPLY { 0 } else { len as usize };
-            let available = bytes.len();
-            let reply = bytes.split_off(..requested).ok_or(TryGetError { requested, available })?.to_vec();
-            table.sessions.insert(client, Session { sequence, index, reply });
-        }
-        if bytes.is_empty() {
-            table.derive_horizon();
-        } else {
-            (table.summary.version, table.summary.horizon) =
-                (Some(bytes.get_u32_le()), LogIndex(bytes.get_u64_le()));
-        }
-        Ok(table)
-    }
-}
 
 /// The table's file, and a newer table that waits until the wrapped state is durable up to its index.
 struct Durable {
@@ -190,6 +82,8 @@ enum Outcome {
     /// The reply comes from the client's session.
     Skipped(RequestId),
     Expired,
+    /// The command's guard does not hold. The reply is this code.
+    Rejected(u8),
 }
 
 /// Gets each batch that the application's state machine of a group has applied, with the replies and the state machine. A
@@ -200,6 +94,12 @@ pub type Observer = Arc<dyn Fn(GroupId, &[Committed], &[Bytes], &mut dyn StateMa
 pub(super) struct Deduplicated {
     group: GroupId,
     pub(super) observer: Option<Observer>,
+    /// The largest reply to one command that is kept for a retry. Replicas need not agree on it.
+    pub(super) reply_bytes_max: usize,
+    /// Whether `inner` may report a batch as long-running.
+    pub(super) may_run_long: bool,
+    /// Counts the times that the state was discarded, before each.
+    pub(super) discards: Arc<AtomicU64>,
     inner: Box<dyn StateMachine>,
     applied: LogIndex,
     table: Table,
@@ -226,6 +126,9 @@ impl Deduplicated {
         Ok(Self {
             group,
             observer: None,
+            reply_bytes_max: REPLY_BYTES_DEFAULT,
+            may_run_long: true,
+            discards: Arc::default(),
             inner,
             applied,
             supported,
@@ -270,15 +173,17 @@ impl Deduplicated {
                 Entry::Command { since: Some(since), .. } if since < self.table.summary.horizon => {
                     Outcome::Expired
                 }
-                Entry::Command { id, command, is_batch, .. } => {
-                    let is_executed = self.table.admit(id, entry.index) && is_new;
-                    match (is_executed, is_batch) {
-                        (true, true) => entries.extend(Items(command).map(unwrapped)),
-                        (true, false) => entries.push(unwrapped(Some(command))),
-                        (false, _) => {}
+                Entry::Command { id, guard, command, is_batch, .. } => match self.table.check(id, guard) {
+                    Err(code) => Outcome::Rejected(code),
+                    Ok(()) if self.table.admit(id, entry.index) && is_new => {
+                        match is_batch {
+                            true => entries.extend(Items(command).map(unwrapped)),
+                            false => entries.push(unwrapped(Some(command))),
+                        }
+                        Outcome::Executed { id, is_batch }
                     }
-                    if is_executed { Outcome::Executed { id, is_batch } } else { Outcome::Skipped(id) }
-                }
+                    Ok(()) => Outcome::Skipped(id),
+                },
                 // Only a group with a version gets new kinds of entries.
                 Entry::Plain(Some(command))
                     if self.table.summary.version.is_some() && Entry::has_reserved_tag(&command) =>
@@ -314,10 +219,11 @@ impl Deduplicated {
         let replies = outcomes.into_iter().zip(batch).map(|((outcome, commands), entry)| match outcome {
             Outcome::Plain => replies[commands].first().cloned().unwrap_or_default(),
             Outcome::Expired => expired_reply(entry.index),
+            Outcome::Rejected(code) => vec![code].into(),
             Outcome::Skipped(id) => self.table.recorded(id),
             Outcome::Executed { id, is_batch } => {
                 let (replies, mut reply) = (&replies[commands], Vec::new());
-                self.table.record(id, replies, is_batch);
+                self.table.record(id, replies, is_batch, self.reply_bytes_max);
                 if entry.wants_reply {
                     put_reply(&mut reply, replies, is_batch, usize::MAX);
                 }
@@ -353,9 +259,13 @@ impl StateMachine for Deduplicated {
     }
 
     fn is_long_running(&self, batch: &[Committed]) -> bool {
-        let unwrapped = |entry: &Committed| Committed { command: Entry::of(entry).into_command(), ..*entry };
+        let unwrapped = |entry: &Committed| {
+            let bare = Committed { command: None, ..*entry };
+            Entry::of(entry).into_commands().into_iter().map(move |command| Committed { command, ..bare })
+        };
         batch.iter().any(Entry::is_control)
-            || self.inner.is_long_running(&Vec::from_iter(batch.iter().map(unwrapped)))
+            || (self.may_run_long
+                && self.inner.is_long_running(&Vec::from_iter(batch.iter().flat_map(unwrapped))))
     }
 
     fn has_slow_snapshots(&self) -> bool {
@@ -416,6 +326,7 @@ impl StateMachine for Deduplicated {
     }
 
     fn give_up(&mut self) -> Result<(), MachineError> {
+        self.discards.fetch_add(1, Ordering::SeqCst);
         self.inner.give_up()?;
         let mut durable = lock(&self.durable);
         durable.file.remove().map_err(|error| durable.file.error("delete", error))?;
@@ -443,6 +354,10 @@ impl SnapshotReader for Outgoing {
             return Ok(Some(self.head.split_to(self.head.len().min(SNAPSHOT_CHUNK_BYTES_MAX))));
         }
         self.rest.as_mut().ok_or_else(|| io::Error::other("the replica is still replaying its log"))?.read()
+    }
+
+    fn size_hint(&self) -> Option<u64> {
+        Some(self.rest.as_ref()?.size_hint()?.saturating_add(self.head.len() as u64))
     }
 }
 

@@ -30,6 +30,8 @@ pub struct StateType {
     pub(super) checked_suffix: &'static [u8],
     /// Whether several commands may share a log index. An application's own state machine sees the indexes.
     pub(super) takes_batches: bool,
+    /// Whether the state machine may report a batch as [long-running](StateMachine::is_long_running).
+    pub(super) may_run_long: bool,
     pub(super) sample_query: fn(u64) -> Vec<u8>,
 }
 
@@ -99,6 +101,7 @@ impl StateType {
             check_command: S::check_command,
             checked_suffix: S::CHECKED_SUFFIX,
             takes_batches: true,
+            may_run_long: false,
             sample_query: S::sample_query,
         }
     }
@@ -107,7 +110,8 @@ impl StateType {
     ///
     /// `open` gets a group's id and name, and an existing directory for its replica, which the store deletes with the
     /// replica. It returns the state machine, and a function that answers [queries](crate::GroupHandle::query) from its
-    /// latest state. Both functions may block.
+    /// latest state. Both functions may block. The second returns [`MachineError::unknown_query`] for a query that only another
+    /// build can answer.
     pub fn on_disk<M, Q>(
         open: impl Fn(GroupId, &str, &Path) -> Result<(M, Q), MachineError> + Send + Sync + 'static,
     ) -> Self
@@ -121,7 +125,10 @@ impl StateType {
             let query = move |_, query: Bytes| -> Answer {
                 let answer = Arc::clone(&answer);
                 Box::pin(blocking(move || {
-                    answer(&query).map(Some).map_err(|error| ClusterError::refused(error.to_string()))
+                    answer(&query).map(Some).map_err(|error| match error.is_unknown_query() {
+                        true => ClusterError::UnknownQuery { reason: error.what },
+                        false => ClusterError::refused(error.to_string()),
+                    })
                 }))
             };
             Ok((Box::new(machine), Box::new(query)))
@@ -132,8 +139,16 @@ impl StateType {
             check_command: |_| Ok(0),
             checked_suffix: &[],
             takes_batches: false,
+            may_run_long: true,
             sample_query: |_| Vec::new(),
         }
+    }
+
+    /// Lets the small concurrent commands of a busy group share a log entry, as those of a [`MemoryState`] do. The state machine
+    /// then gets consecutive [`Committed`](crate::Committed) with the same index and id, always in one call of `apply`.
+    #[must_use]
+    pub fn batched(self) -> Self {
+        Self { takes_batches: true, ..self }
     }
 
     /// Sets the equivalents of [`MemoryState::VERSION`] and [`MemoryState::check_command`], for state on disk.

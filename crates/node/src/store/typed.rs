@@ -1,18 +1,16 @@
 //! Typed commands, queries and replies, encoded as CBOR.
 
+mod commands;
+mod handle;
 mod lenient;
 mod sample;
 
-use std::fmt;
-use std::marker::PhantomData;
-
-use pontoon_raft_core::types::LogIndex;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::entry::RequestId;
+pub use self::commands::TypedCommands;
+pub use self::handle::TypedHandle;
 use super::error::ClusterError;
-use super::handle::GroupHandle;
 use super::memory::MemoryState;
 use crate::monitoring::log_digest::LogDigest;
 
@@ -101,7 +99,7 @@ impl<S: TypedState> MemoryState for S {
     const CHECKED_SUFFIX: &'static [u8] = b"\xffPNTYPE1";
 
     fn check_command(command: &[u8]) -> Result<u32, Box<dyn std::error::Error + Send + Sync>> {
-        Ok(S::version_of(&decode(command).map_err(|error| undecodable::<S::Command>("command", error))?))
+        commands::check::<S>(command)
     }
 
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
@@ -152,7 +150,7 @@ impl<S: TypedState> MemoryState for S {
     }
 
     fn sample_query(seed: u64) -> Vec<u8> {
-        sample::sample::<S::Query>(seed).and_then(|query| encode(&query).ok()).unwrap_or_default()
+        commands::sample_query::<S>(seed)
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -165,96 +163,5 @@ impl<S: TypedState> MemoryState for S {
 
     fn restore(snapshot: &[u8]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
         Ok(decode_leniently(snapshot).map_err(|error| undecodable::<Self>("snapshot", error))?)
-    }
-}
-
-/// A [`GroupHandle`] for a [`TypedState`]. Created by [`GroupHandle::typed`]; cheap to clone.
-pub struct TypedHandle<S> {
-    group: GroupHandle,
-    state: PhantomData<fn() -> S>,
-}
-
-impl GroupHandle {
-    /// Returns a handle that encodes the requests and decodes the replies of `S`.
-    #[must_use]
-    pub fn typed<S: TypedState>(self) -> TypedHandle<S> {
-        TypedHandle { group: self, state: PhantomData }
-    }
-}
-
-impl<S: TypedState> TypedHandle<S> {
-    /// Returns the untyped handle, for the calls that do not depend on `S`.
-    #[must_use]
-    pub fn group(&self) -> &GroupHandle {
-        &self.group
-    }
-
-    /// Calls [`GroupHandle::propose`].
-    ///
-    /// # Errors
-    /// As that method, and [`ClusterError::InvalidReply`].
-    pub async fn propose(&self, command: S::Command) -> Result<S::Reply, ClusterError> {
-        let encoded = encode(&command)?;
-        drop(command);
-        Self::decode(&self.group.propose(encoded).await?)
-    }
-
-    /// Calls [`GroupHandle::propose_once`].
-    ///
-    /// # Errors
-    /// As [`propose`](Self::propose).
-    pub async fn propose_once(&self, id: RequestId, command: S::Command) -> Result<S::Reply, ClusterError> {
-        let command = encode(&command)?;
-        Self::decode(&self.group.propose_once(id, command).await?)
-    }
-
-    /// Calls [`GroupHandle::propose_since`].
-    ///
-    /// # Errors
-    /// As that method, and [`ClusterError::InvalidReply`].
-    pub async fn propose_since(
-        &self,
-        id: RequestId,
-        since: LogIndex,
-        command: S::Command,
-    ) -> Result<S::Reply, ClusterError> {
-        let command = encode(&command)?;
-        Self::decode(&self.group.propose_since(id, since, command).await?)
-    }
-
-    /// Calls [`GroupHandle::query`].
-    ///
-    /// # Errors
-    /// As that method, and [`ClusterError::InvalidReply`].
-    pub async fn query(&self, query: S::Query) -> Result<S::Reply, ClusterError> {
-        let query = encode(&query)?;
-        let reply = self.group.query(query).await?;
-        if reply.is_empty() {
-            let reason = "a replica on Pontoon 0.3 cannot decode the query".to_owned();
-            return Err(ClusterError::UnknownQuery { reason });
-        }
-        Self::decode(&reply)
-    }
-
-    fn decode(reply: &[u8]) -> Result<S::Reply, ClusterError> {
-        decode_leniently(reply).map_err(|error| {
-            let reason = match reply {
-                [] => "the replica could not encode it".to_owned(),
-                _ => undecodable::<S::Reply>("value", error),
-            };
-            ClusterError::InvalidReply { reason }
-        })
-    }
-}
-
-impl<S> Clone for TypedHandle<S> {
-    fn clone(&self) -> Self {
-        Self { group: self.group.clone(), state: PhantomData }
-    }
-}
-
-impl<S> fmt::Debug for TypedHandle<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.group.fmt(f)
     }
 }

@@ -102,6 +102,9 @@ impl Store {
                 Wait::Pending(reason) => (reason, managed.management_timeout),
                 Wait::Blocked(reason) => (reason, managed.management_timeout.min(managed.retry_timeout())),
             };
+            if self.node.is_stopping() {
+                break "the store was shut down".to_owned();
+            }
             if changed_at.elapsed() >= timeout {
                 break format!("no progress for {timeout:?}: {reason}; a recorded change continues");
             }

@@ -64,6 +64,12 @@ pub(super) struct Request {
     /// For a joining store: the highest version of each state type that its build supports.
     #[prost(btree_map = "string, uint32", tag = "17")]
     pub(super) supported: BTreeMap<String, u32>,
+    /// For a command: whether its flow-control class is elastic.
+    #[prost(bool, tag = "270")]
+    pub(super) is_elastic: bool,
+    /// For a query: whether a stale state may answer it.
+    #[prost(bool, tag = "271")]
+    pub(super) is_stale: bool,
 }
 
 impl Request {

@@ -1,7 +1,8 @@
 use pontoon_raft_core::types::{EntryId, Term};
 
+use super::table::SESSIONS_MAX;
 use super::*;
-use crate::store::entry::{Reply, expiring_entry, put_item, version_entry};
+use crate::store::entry::{Guard, Reply, expiring_entry, put_item, version_entry};
 use crate::store::memory::{MemoryMachine, MemoryState};
 
 #[derive(Default)]
@@ -51,9 +52,12 @@ fn a_duplicate_is_skipped_after_a_restart_and_a_snapshot() {
 
     let mut other = open(there.path());
     let (mut reader, mut sink) = (machine.snapshot().unwrap(), other.stage(LogIndex(6)).unwrap());
+    let mut left = reader.size_hint().unwrap();
     while let Some(chunk) = reader.read().unwrap() {
+        left -= chunk.len() as u64;
         chunk.chunks(5).for_each(|part| sink.write(Bytes::copy_from_slice(part)).unwrap());
     }
+    assert_eq!(left, 0, "the size hint");
     sink.finish().unwrap();
     other.activate(LogIndex(6)).unwrap();
     assert_eq!(apply(&mut open(there.path()), &[(8, 1), (7, 3)]), [Some(2), Some(4)]);
@@ -173,7 +177,7 @@ fn a_batch_has_a_stable_format_and_is_applied_once_across_a_restart() {
     let (mut machine, mut commands) = (open(dir.path()), Vec::new());
     put_item(&mut commands, Some(&[b"a", b"b"]));
     put_item(&mut commands, Some(&[]));
-    let entry = RequestId { client: 7, sequence: 2 }.attach_to_batch(&commands);
+    let entry = RequestId { client: 7, sequence: 2 }.attach_to_batch(commands);
     assert_eq!(entry, &b"\x02\0\0\0ab\0\0\0\0\x07\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0PNSB"[..]);
     let (entry, reply) = (expiring_entry(&entry, LogIndex(1)), &b"\x01\0\0\0\x01\x01\0\0\0\x02\0"[..]);
     assert_eq!(
@@ -189,11 +193,61 @@ fn a_batch_has_a_stable_format_and_is_applied_once_across_a_restart() {
 #[test]
 fn a_retried_batch_loses_only_its_large_replies() {
     let (mut table, id) = (Table::default(), RequestId { client: 7, sequence: 1 });
-    let [kept, large] = [0, 1].map(|excess| Bytes::from(vec![1; REPLY_BYTES_MAX + excess]));
+    let [kept, large] = [0, 1].map(|excess| Bytes::from(vec![1; REPLY_BYTES_DEFAULT + excess]));
     table.admit(id, LogIndex(1));
-    table.record(id, &[kept.clone(), large, kept.clone()], true);
+    table.record(id, &[kept.clone(), large, kept.clone()], true, REPLY_BYTES_DEFAULT);
     let Reply::Applied(replies) = Reply::of(Table::decode(&table.encode()).unwrap().recorded(id)) else {
         panic!("the batch has a reply");
     };
     assert_eq!(Vec::from_iter(Items(replies)), [Some(kept.clone()), None, Some(kept)]);
+}
+
+fn guarded(machine: &mut Deduplicated, index: u64, (client, sequence): (u64, u64), guard: Guard) -> Reply {
+    let entry = RequestId { client, sequence }.attach_guarded(b"add", b"", guard);
+    Reply::of(machine.apply(&batch(index, [entry])).unwrap().remove(0))
+}
+
+#[test]
+fn an_evicted_client_stays_rejected_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path());
+    assert_eq!(guarded(&mut machine, 1, (7, 1), Guard::NotForgotten), Reply::Applied(vec![1].into()));
+    (0..SESSIONS_MAX as u64).for_each(|n| {
+        assert!(machine.table.admit(RequestId { client: 100 + n, sequence: 1 }, LogIndex(2 + n)));
+    });
+    machine.sync().unwrap();
+    let next = 2 + SESSIONS_MAX as u64;
+    for mut machine in [open(dir.path()), machine] {
+        assert_eq!(guarded(&mut machine, next, (7, 1), Guard::NotForgotten), Reply::ClientForgotten);
+        assert_eq!(
+            guarded(&mut machine, next + 1, (8, 1), Guard::NotForgotten),
+            Reply::Applied(vec![2].into())
+        );
+    }
+}
+
+#[test]
+fn a_prerequisite_ignores_duplicates_and_rejected_commands_and_survives_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut machine, after) = (open(dir.path()), |index| Guard::Prerequisite(LogIndex(index)));
+    assert_eq!(guarded(&mut machine, 1, (7, 1), after(0)), Reply::Applied(vec![1].into()));
+    assert_eq!(guarded(&mut machine, 2, (7, 1), after(0)), Reply::Applied(vec![1].into()), "a retry");
+    machine.sync().unwrap();
+    for mut machine in [open(dir.path()), machine] {
+        assert_eq!(guarded(&mut machine, 3, (8, 1), after(0)), Reply::BadPrerequisite);
+        assert_eq!(guarded(&mut machine, 4, (8, 2), after(1)), Reply::Applied(vec![2].into()));
+    }
+}
+
+#[test]
+fn the_formats_of_guarded_commands_are_stable() {
+    let (id, fields) = (RequestId { client: 7, sequence: 2 }, b"\x07\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0");
+    assert_eq!(id.attach_guarded(b"add", b"", Guard::NotForgotten), [&b"add"[..], fields, b"PNSO"].concat());
+    assert_eq!(
+        id.attach_guarded(b"add", b"", Guard::Prerequisite(LogIndex(5))),
+        [&b"add\x05\0\0\0\0\0\0\0"[..], fields, b"PNSC"].concat()
+    );
+    let mut table = Table::default();
+    table.check(id, Guard::NotForgotten).unwrap();
+    assert_eq!(table.encode(), [[0; 16].as_slice(), &[0xff; 12]].concat());
 }
