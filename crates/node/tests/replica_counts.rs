@@ -41,7 +41,9 @@ async fn an_import_while_a_store_is_down_gets_all_its_replicas() {
     let (mut stores, file) = (found(&setup, &ids).await, setup.root.path().join("a.export"));
     in_time(stores[0].create_group("a", 3)).await.unwrap().propose("kept").await.unwrap();
     stores[0].export_group("a", &file).await.unwrap();
-    assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o077, 0);
+    for private in [&file, &setup.dir(1)] {
+        assert_eq!(std::fs::metadata(private).unwrap().permissions().mode() & 0o077, 0, "{private:?}");
+    }
     stores.pop().unwrap().shutdown().await;
     in_time(stores[0].watch().await.wait_for(|status| !status.peers[&StoreId(3)])).await.unwrap();
 

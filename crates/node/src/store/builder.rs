@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::fs::{self, Permissions};
 use std::future::pending;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -89,6 +91,7 @@ const COMPARE_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
 /// Configures and starts a [`Store`]. Created by [`Store::builder`].
 ///
 /// With the defaults, a store:
+/// - creates a missing data directory for its own user alone;
 /// - refuses a data directory that belongs to another store or cluster;
 /// - is fenced by its peers if its directory was wiped, restored from an older copy, or cloned;
 /// - rejects peers that were first started with another member list;
@@ -293,6 +296,8 @@ impl StoreBuilder {
                 bound.map_err(|source| StoreError::Listen { address, source })?
             }
         };
+        let dir = self.dir.clone();
+        blocking(move || create_private(&dir)).await?;
         let store = self.open(members, transport, allows_remote).await?;
         // A server with a shutdown signal closes its connections when its task is aborted. Otherwise another store's idle
         // connection would keep the data directory locked.
@@ -504,6 +509,15 @@ impl Store {
         self.managed = Some(managed);
         Ok(())
     }
+}
+
+/// Creates a data directory that only its owner can enter. An existing one keeps its permissions.
+fn create_private(dir: &Path) -> Result<(), StoreError> {
+    if dir.exists() {
+        return Ok(());
+    }
+    let created = make_directory(dir).and_then(|()| fs::set_permissions(dir, Permissions::from_mode(0o700)));
+    created.map_err(|source| StoreError::Directory { path: dir.to_owned(), source })
 }
 
 async fn serve(server: impl Future<Output = Result<(), impl fmt::Display>>) {

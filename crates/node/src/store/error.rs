@@ -58,6 +58,14 @@ pub enum StoreError {
         /// The underlying error.
         source: io::Error,
     },
+    /// The data directory cannot be created.
+    #[error("cannot create {}: {source}", path.display())]
+    Directory {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
     /// The log cannot be opened: it is locked, corrupt or inaccessible.
     #[error(transparent)]
     Log(#[from] pontoon_storage::OpenError),
