@@ -29,7 +29,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::{Error, Map, Put};
+use crate::file_map::FileMap;
+use crate::{Case, Error, Map, Put};
 
 openraft::declare_raft_types!(pub(crate) Types: D = Put, R = Option<String>);
 
@@ -126,6 +127,8 @@ pub(crate) struct Machine {
     applied: Option<LogId>,
     membership: StoredMembershipOf<Types>,
     map: Map,
+    /// Replaces `map` if the state is on disk.
+    file: Option<FileMap>,
 }
 
 impl RaftSnapshotBuilder<Types> for Machine {
@@ -152,7 +155,12 @@ impl RaftStateMachine<Types> for Machine {
             self.applied = Some(entry.log_id);
             let mut reply = None;
             match entry.payload {
-                EntryPayload::Normal(put) => reply = self.map.execute(put),
+                EntryPayload::Normal(put) => {
+                    reply = match &self.file {
+                        Some(file) => file.put(put)?,
+                        None => self.map.execute(put),
+                    }
+                }
                 EntryPayload::Membership(members) => {
                     self.membership = StoredMembership::new(self.applied, members)
                 }
@@ -282,12 +290,7 @@ async fn serve(socket: TcpStream, groups: Arc<[Raft]>) -> Result<(), Error> {
 }
 
 /// Starts node `id` of every group, and returns the groups that it leads once all have a leader.
-pub(crate) async fn start(
-    id: u64,
-    dir: &Path,
-    addresses: &[String],
-    groups: u64,
-) -> Result<Vec<Raft>, Error> {
+pub(crate) async fn start(id: u64, dir: &Path, addresses: &[String], case: Case) -> Result<Vec<Raft>, Error> {
     std::fs::create_dir_all(dir)?;
     let (log, (file, records)) = (File::create(dir.join("log"))?, mpsc::channel());
     std::thread::spawn(move || write_records(log, &records));
@@ -300,9 +303,11 @@ pub(crate) async fn start(
         ..Config::default()
     };
     let (config, mut all) = (Arc::new(config.validate()?), Vec::new());
-    for group in 0..groups {
+    for group in 0..case.groups {
         let log = Log { group, vote: Arc::default(), entries: Arc::default(), file: file.clone() };
-        all.push(Raft::new(id, Arc::clone(&config), Network(group), log, Machine::default()).await?);
+        let create = || FileMap::create(&dir.join(format!("map-{group}")), case.value_bytes);
+        let machine = Machine { file: case.is_on_disk.then(create).transpose()?, ..Machine::default() };
+        all.push(Raft::new(id, Arc::clone(&config), Network(group), log, machine).await?);
     }
     let (listener, served) =
         (TcpListener::bind(&addresses[id as usize - 1]).await?, Arc::<[_]>::from(all.clone()));
