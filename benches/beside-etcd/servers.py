@@ -178,7 +178,8 @@ class Usage:
 
 def clean_environment() -> dict[str, str]:
     """Returns the environment of a measured process, which inherits no settings or credentials."""
-    return {**S3_CREDENTIALS, "PONTOON_UNENCRYPTED": "true", "PATH": os.environ["PATH"]}
+    # The plaintext clusters of `links.py` listen beyond loopback, in namespaces of their own.
+    return {**S3_CREDENTIALS, "PONTOON_UNENCRYPTED": "true", "PONTOON_INSECURE": "true", "PATH": os.environ["PATH"]}
 
 
 @dataclass

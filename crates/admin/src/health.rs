@@ -202,6 +202,7 @@ impl AdminService {
         let alive = answer.stores.iter().filter(|store| store.alive).map(|store| store.store).collect();
         answer.replication = Some(registry.replication(&alive));
         answer.is_standby = registry.standby().is_some_and(|standby| !standby.is_complete);
+        answer.open_keyspaces = crate::closing::open_keyspaces(&registry);
         answer.permits = registry.permits().map(described_permit).collect();
         let (current, latest) = (registry.version(), ClusterVersion::LATEST);
         answer.cluster_version = current.to_string();

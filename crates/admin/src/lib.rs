@@ -30,6 +30,7 @@ use tonic::service::Routes;
 use tonic::{Extensions, Request, Response, Status};
 
 mod bulk;
+mod closing;
 mod connections;
 mod credentials;
 mod flow;
@@ -99,6 +100,8 @@ pub struct AdminService {
     /// The non-loopback addresses on which the admin API and the peer port listen, and how they authenticate
     /// callers.
     pub exposure: Exposure,
+    /// The state of the keyspace `default`.
+    pub default_keyspace: pontoon_gateway::DefaultKeyspace,
     /// This process's limit on open files.
     pub files: Files,
     /// The parts of the store that only the `Health` RPC needs, to build the store's health report.
@@ -218,12 +221,7 @@ impl AdminService {
         if let Some(refused) = operators::protect_audit_log(&self.registry(), &change) {
             return Ok(refused);
         }
-        if self.exposure.closes_new_keyspaces()
-            && let Some(reply) = self.create_closed_instead(&change).await?
-        {
-            return Ok(reply);
-        }
-        self.propose(change).await
+        self.propose_closed(change).await
     }
 
     async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {

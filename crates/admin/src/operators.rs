@@ -2,8 +2,8 @@
 //! each role's permissions.
 
 use pontoon_node::meta::{
-    AUDIT_NAME, GroupKind, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry,
-    check_operator_name, meta_command,
+    AUDIT_NAME, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name,
+    meta_command,
 };
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::operators_server::Operators;
@@ -78,31 +78,6 @@ pub(super) fn protect_audit_log(registry: &Registry, change: &meta_command::Chan
 }
 
 impl AdminService {
-    /// If the change would create an open (public) keyspace, creates a closed (private) one instead.
-    pub(super) async fn create_closed_instead(
-        &self,
-        change: &meta_command::Change,
-    ) -> Result<Option<MetaReply>, Status> {
-        use meta_command::Change;
-        let (create, limits) = match change {
-            Change::CreateGroup(create) => (create, None),
-            Change::CreateGroupWithin(within) => (&within.create, Some(within.limits)),
-            _ => return Ok(None),
-        };
-        if create.kind() != GroupKind::Kv {
-            return Ok(None);
-        }
-        let reply = self.propose(Change::CreateClosedGroup(create.clone())).await?;
-        match limits.filter(|_| reply.is_done()) {
-            Some(change) => {
-                let limited =
-                    self.propose(Change::LimitGroup(meta_command::LimitGroup { group: reply.group, change }));
-                Ok(Some(MetaReply { error: limited.await?.error, ..reply }))
-            }
-            None => Ok(Some(reply)),
-        }
-    }
-
     pub(super) async fn change_operators(&self, change: meta_command::Change) -> Result<(), Status> {
         access_result(self.change(change).await?)
     }
@@ -152,7 +127,7 @@ impl Operators for AdminService {
             locks_out: asked.open_to_all,
             at_ms: self.time_ms(),
         };
-        self.change_operators(meta_command::Change::PutOperator(put)).await?;
+        access_result(self.put_operator(put).await?)?;
         let registry = self.registry();
         let added = registry.operators.by_name.get(&asked.name).map(|record| operator(&registry, record));
         Ok(Response::new(api::AddOperatorResponse { operator: added }))

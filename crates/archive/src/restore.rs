@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use crate::error::Error;
 use crate::format::SAFE_BUMP;
 use crate::format::catalogue::GroupKind;
+use crate::loader::definition::Definer;
 use crate::operators::{OperatorCopy, has_admin};
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::{Data, Query, Selection, select};
@@ -427,6 +428,14 @@ async fn run(
             None => group.name.clone(),
         };
         let restored = restore_group(&connected, (group, data), (&name, parent), args.user.as_deref(), mode);
+        let restored = async {
+            let reached = restored.await?;
+            // A cluster with an admin has closed the new keyspace.
+            if args.open && !mode.dry_run && !reached.kept && !group.is_log && group.name != AUDIT_NAME {
+                Definer(&connected.connect().await?).set_open(&name, true).await?;
+            }
+            anyhow::Ok(reached)
+        };
         match session.failures.around_async(DriverStep::RestoreGroup, restored).await {
             // Each further group would wait for the same timeout if the whole cluster is unavailable.
             Err(error) if args.keyspace.is_some() || session.lineages().await.is_err() => Err(error.context(

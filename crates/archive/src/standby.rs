@@ -65,7 +65,6 @@ pub struct StandbyTask {
     session: Session,
     root: Bucket,
     history: Option<String>,
-    keeps_closed: bool,
 }
 
 impl StandbyTask {
@@ -80,14 +79,7 @@ impl StandbyTask {
         bucket: Bucket,
         history: Option<String>,
     ) -> Self {
-        Self { node, engine, registry, session, root: bucket, history, keeps_closed: false }
-    }
-
-    /// Leaves a closed copy closed when the primary opens the keyspace, for a cluster that closes all new keyspaces.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn keeping_closed(self, keeps_closed: bool) -> Self {
-        Self { keeps_closed, ..self }
+        Self { node, engine, registry, session, root: bucket, history }
     }
 
     /// Runs the task on a thread of its own until `stop` completes.
@@ -132,7 +124,6 @@ impl StandbyTask {
             root: &self.root,
             bucket,
             standby,
-            keeps_closed: self.keeps_closed,
         };
         let follow = async {
             Box::pin(follower::run(&cluster, &work)).await;

@@ -1,5 +1,6 @@
 //! `pontoon keyspace`: lists and describes keyspaces. The other subcommands have their own modules.
 
+pub(crate) mod access;
 pub(crate) mod bulk;
 pub(crate) mod certificates;
 mod credentials;

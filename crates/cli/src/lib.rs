@@ -429,6 +429,12 @@ pub fn parse_translated<S: Args, B: Subcommand>(
             matches = command.try_get_matches_from(args);
         }
     }
+    let is_https = |url: &std::ffi::OsStr| url.to_string_lossy().trim().starts_with("https://");
+    let has_https = matches
+        .as_ref()
+        .ok()
+        .and_then(|it| it.get_raw("endpoints"))
+        .is_some_and(|mut urls| urls.any(is_https));
     let parsed = matches.and_then(|matches| Cli::<S, B>::from_arg_matches(&matches));
     let mut cli = parsed.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp
@@ -457,6 +463,8 @@ pub fn parse_translated<S: Args, B: Subcommand>(
         // Checked here, because clap's `requires` would ignore a `--cacert` from the configuration file or
         // the environment.
         return Err(Stop::Usage("--cert is given without --cacert, which turns TLS on; give both".into()));
+    } else if has_https && cli.global.cacert.is_none() {
+        return Err(Stop::Usage(format!("--endpoints has {}", connect::HTTPS_WITHOUT_CA)));
     }
     Ok(cli)
 }

@@ -55,7 +55,8 @@ pub use ids::is_id;
 pub use membership::driver::{Members, is_settled, observed};
 pub use membership::join::request_join_with_token;
 pub use membership::join::{
-    Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, establish, request_join,
+    Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, UnannouncedJoins, establish,
+    request_join,
 };
 pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
 pub use net::address_book::{AddressBook, alternate_addresses};

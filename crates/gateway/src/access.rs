@@ -10,9 +10,12 @@
 //! | `access/changes.rs` | executes calls that change the cluster, each message with its audit record |
 //! | `access/browsers.rs` | allowed origins (`--cors`) and host names (`--host-whitelist`) |
 //! | `access/callers.rs` | identifies the operator that sends a request |
+//! | `access/without_admin.rs` | who may administer and join a cluster that has no admin |
+//! | `access/default_keyspace.rs` | the etcd users of `default`, and whether it is in use |
 //! | `access/rights.rs` | the role that each call needs |
 //! | `access/private_keyspaces.rs` | hides private keyspaces from unauthorized callers |
 //! | `access/hosts.rs` | resolves host names to keyspaces |
+//! | `access/unnamed.rs` | refuses a request that names no keyspace, and may not mean `default` |
 //! | `access/recheck.rs` | signals open streams to check their credentials again |
 //! | `access/forwarded_identity.rs` | the caller's identity in forwarded requests |
 //! | `access/authors.rs` | the client identity that a keyspace records with each write |
@@ -26,6 +29,7 @@ pub(crate) mod browsers;
 pub(crate) mod callers;
 pub(crate) mod certificates;
 pub(crate) mod changes;
+pub(crate) mod default_keyspace;
 pub(crate) mod expiry;
 pub(crate) mod exposure;
 pub(crate) mod forwarded_identity;
@@ -38,3 +42,5 @@ pub(crate) mod recheck;
 pub(crate) mod rights;
 pub(crate) mod scope;
 pub(crate) mod trust;
+pub(crate) mod unnamed;
+pub(crate) mod without_admin;

@@ -32,7 +32,9 @@ mod tls;
 pub use access::audit::{Audited, Auditor, Record};
 pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
 pub use access::callers::Caller;
+pub use access::default_keyspace::DefaultKeyspace;
 pub use access::exposure::Exposure;
+pub use access::without_admin::WithoutAdmin;
 pub use forward::channels::StoreChannel;
 pub use forward::relay::Relay;
 #[doc(hidden)]

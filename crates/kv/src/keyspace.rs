@@ -5,7 +5,7 @@
 //! 3. the dialled host, if it is an alias of a keyspace ([`HostMeaning`]);
 //! 4. the host's first label (`tenant-a` of `tenant-a.db.example:2379`), if the host is a DNS name of at least two labels and does not
 //!    name the cluster itself ([`HostMeaning::Cluster`]);
-//! 5. [`DEFAULT_KEYSPACE`].
+//! 5. [`DEFAULT_KEYSPACE`], unless the gateway refuses the request as [`ambiguous`].
 //!
 //! A single label selects no keyspace, because machines are often dialled by their short names.
 
@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use crate::cause::FailureCause;
+use crate::error::outcome;
 use crate::mvcc::state::Keyspace;
 
 /// The keyspace of requests that select none.
@@ -45,6 +46,8 @@ pub enum HostMeaning {
     Cluster,
     /// The host is an alias of this keyspace.
     Keyspace(Arc<str>),
+    /// The host may name a machine or a keyspace. It selects none, and must not fall back to [`DEFAULT_KEYSPACE`].
+    Ambiguous,
 }
 
 /// A request extension: the client's certificate selects its keyspace, whichever address it dials. The member
@@ -123,7 +126,7 @@ pub fn keyspace_of_host(host: &str) -> Option<&str> {
 /// Returns the keyspace that the request's dialled host selects.
 fn selected_by_host(extensions: &Extensions) -> Option<&str> {
     match extensions.get() {
-        Some(HostMeaning::Cluster) => None,
+        Some(HostMeaning::Cluster | HostMeaning::Ambiguous) => None,
         Some(HostMeaning::Keyspace(name)) => Some(name),
         None => keyspace_of_host(extensions.get::<DialledHost>()?.0.host()),
     }
@@ -211,11 +214,21 @@ pub(crate) fn url_for_client(url: String, dialled: Option<&str>) -> String {
     }
 }
 
+/// The ways to name a keyspace, for errors.
+const WAYS: &str = "name one by the first label of the host you dial (tenant.db.example:2379), by the gRPC metadata \
+                    pontoon-keyspace (--keyspace), by an alias, or by a listener bound to it";
+
+/// The error for a request that names no keyspace, and may not mean [`DEFAULT_KEYSPACE`] for the reason `why`. `more` is appended.
+#[must_use]
+pub fn ambiguous(why: &str, more: &str) -> Status {
+    let message = format!("pontoon: the request names no keyspace, and {why}; {WAYS}{more}");
+    outcome::mark(FailureCause::Denied.mark(Status::failed_precondition(message)), outcome::NOT_EXECUTED)
+}
+
 /// The error for a keyspace that does not exist.
 pub(crate) fn unknown(name: &str) -> Status {
     let mut status = FailureCause::Denied.mark(Status::not_found(format!(
-        "pontoon: there is no keyspace {name:?}; name one by the first label of the host you dial \
-         (tenant.db.example:2379), by the gRPC metadata pontoon-keyspace, or by a listener bound to it; an IP \
+        "pontoon: there is no keyspace {name:?}; {WAYS}; an IP \
          address or localhost means {DEFAULT_KEYSPACE:?}; a closed keyspace is visible only with its own logins \
          and certificates"
     )));

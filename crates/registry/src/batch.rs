@@ -7,7 +7,7 @@ use super::commands::meta_command::Change;
 use super::commands::{MetaCommand, MetaReply};
 use super::records::Registry;
 
-/// The commands that change a keyspace and its shards. As one log entry, they need the cluster version 0.4. Their order is safe
+/// Commands that belong together, such as those that change a keyspace and its shards. As one log entry, they need the cluster version 0.4. Their order is safe
 /// for an earlier version, where the caller proposes them one at a time and may be interrupted.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Batch {
@@ -26,7 +26,9 @@ impl Batch {
         Self::new(Vec::new(), main, Vec::new())
     }
 
-    pub(super) fn new(before: Vec<Change>, main: Change, after: Vec<Change>) -> Self {
+    /// Creates a batch whose reply is that of `main`.
+    #[must_use]
+    pub fn new(before: Vec<Change>, main: Change, after: Vec<Change>) -> Self {
         let index = u32::try_from(before.len()).unwrap_or(u32::MAX);
         let changes = before.into_iter().chain([main]).chain(after);
         Self { commands: changes.map(|change| MetaCommand { change: Some(change) }).collect(), main: index }

@@ -6,6 +6,7 @@ use std::ops::{Deref, DerefMut, Index};
 use std::sync::Arc;
 
 use super::control::Control;
+use super::former_names::{self, FormerNames};
 use super::group_record::{GroupRecord, ReplicaState};
 use super::pages::Pages;
 use super::restores::Restores;
@@ -51,11 +52,16 @@ pub struct Groups {
     pub(super) restores: Restores,
     /// The cluster version and the maintenance permits. `Registry` cannot hold them, because programs may construct it.
     pub(super) control: Control,
+    /// The names and aliases that keyspaces no longer have.
+    pub(super) former_names: FormerNames,
 }
 
 impl PartialEq for Groups {
     fn eq(&self, other: &Self) -> bool {
-        self.records == other.records && self.restores == other.restores && self.control == other.control
+        self.records == other.records
+            && self.restores == other.restores
+            && self.control == other.control
+            && self.former_names == other.former_names
     }
 }
 
@@ -157,12 +163,6 @@ impl Groups {
         self.get(self.aliases.get(host)?)
     }
 
-    /// Returns whether any keyspace has a host name alias that begins with `prefix`.
-    #[must_use]
-    pub fn has_alias_under(&self, prefix: &str) -> bool {
-        self.aliases_under(prefix).next().is_some()
-    }
-
     /// Returns the host name aliases that begin with `prefix`, each with its group.
     pub(super) fn aliases_under<'a>(
         &'a self,
@@ -204,8 +204,15 @@ impl Groups {
         }
     }
 
+    pub(super) fn records_former_names(&self) -> bool {
+        self.control.version >= former_names::FIRST_VERSION
+    }
+
     /// Removes the index entries of `before`, except those that also apply to its replacement `now`.
     fn forget(&mut self, before: &GroupRecord, now: Option<&GroupRecord>) {
+        if self.records_former_names() {
+            self.former_names.record(before, now);
+        }
         let placement = Placement::of(before);
         if now.is_none_or(|now| Placement::of(now) != placement)
             && let Some(ids) = self.placements.get_mut(&placement)

@@ -128,6 +128,9 @@ impl Registry {
                 store.name
             ));
         }
+        if version >= ClusterVersion::V0_5 {
+            self.groups.former_names.is_incomplete = !self.knows_all_former_names();
+        }
         self.groups.control.version = version as u32;
         MetaReply::default()
     }

@@ -9,6 +9,7 @@ use prost::{DecodeError, Message as _};
 
 use super::control::Control;
 use super::credentials::{Credentials, StoredCredentials};
+use super::former_names::{FormerNames, StoredFormerNames};
 use super::operators::Operators;
 use super::records::{GroupRecord, RecoveryRecord, Registry, RemovedStore, StoreRecord, VouchSecret};
 use super::restores::{Restores, StoredRestores};
@@ -45,6 +46,8 @@ struct Rest {
     restores: Option<StoredRestores>,
     #[prost(message, required, tag = "100")]
     control: Control,
+    #[prost(message, optional, tag = "240")]
+    former_names: Option<StoredFormerNames>,
 }
 
 /// The protobuf entries of the registry's two large maps: the groups by id, and the group ids by name.
@@ -124,6 +127,7 @@ impl Registry {
             sites: sites.in_use.then(|| sites.clone()),
             restores: groups.restores.to_stored(),
             control: groups.control.clone(),
+            former_names: groups.former_names.to_stored(),
         };
         out.reserve(rest.encoded_len() + GROUP_BYTES * groups.len());
         write(&rest, out);
@@ -159,6 +163,7 @@ impl Registry {
             sites,
             restores,
             control,
+            former_names,
         } = Rest::decode(bytes)?;
         let mut registry = Self {
             stores,
@@ -177,6 +182,7 @@ impl Registry {
         };
         registry.groups.restores = Restores::from_stored(restores);
         registry.groups.control = control;
+        registry.groups.former_names = FormerNames::from_stored(former_names);
         let entries = Entries::decode(bytes)?;
         for GroupEntry { group, record } in entries.groups {
             registry.groups.insert(GroupRecord { group, ..record });

@@ -19,8 +19,8 @@ use pontoon_gateway::files::Files;
 use pontoon_gateway::health::{Measured, MetricsPage};
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
-    AuditLog, AuditLogWriter, ClientServer, ClientServices, Exposure, FairQueue, ListenerConfig, Relay,
-    RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, health,
+    AuditLog, AuditLogWriter, ClientServer, ClientServices, DefaultKeyspace, Exposure, FairQueue,
+    ListenerConfig, Relay, RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, WithoutAdmin, health,
 };
 use pontoon_kv::MaintenanceStats;
 use pontoon_node::lineage::{Fenced, LineageError, awaits_introduction};
@@ -56,8 +56,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Runs a store until shutdown.
 ///
 /// # Errors
-/// The data directory is in the wrong state, an address cannot be bound, or a component fails at run time.
+/// A listener would serve strangers, the data directory is in the wrong state, an address cannot be bound, or a component fails at run time.
 pub(crate) async fn serve(mut config: Config) -> anyhow::Result<()> {
+    exposure::check(&config).await?;
     let stop = CancellationToken::new();
     // The signal comes before the stop: in between, the store sends its clients away.
     let signal = stop.child_token();
@@ -85,6 +86,8 @@ struct RunningStore {
     progress: watch::Sender<StartupStage>,
     stages: Stages,
     exposure: Exposure,
+    default_keyspace: DefaultKeyspace,
+    without_admin: Arc<WithoutAdmin>,
     starts: Starts,
     audit_log: Arc<AuditLog>,
     peers: PeerServer,
@@ -108,21 +111,33 @@ impl RunningStore {
             runtime.node.clone(),
             runtime.registry.clone(),
         );
+        let transport = runtime.node.transport();
+        tls.stores = tls.stores.through(transport.clone());
+        let (registry, directory) = (runtime.registry.clone(), Arc::clone(&runtime.directory));
+        let default_keyspace =
+            DefaultKeyspace::new(runtime.node.clone(), registry, directory, tls.stores.clone());
+        let without_admin = Arc::new(WithoutAdmin::new(
+            default_keyspace.clone(),
+            config.access.insecure,
+            config.tls.client_auth,
+            [&config.peers[..], &config.rejoin].concat(),
+        ));
         let routes = runtime.peer_routes(|membership| {
             membership
                 .with_tls(tls.peers.clone(), tls.clients.clone())
+                .without_admin(Arc::<WithoutAdmin>::clone(&without_admin))
                 .audited_by(Arc::<AuditLog>::clone(&audit_log))
         });
         let accepted =
             pontoon_tls::accept_within(listeners.peer, tls.peers.clone(), Arc::clone(&files.peers));
-        let transport = runtime.node.transport();
         let (tunnels, accepted) = Tunnels::split(Box::pin(accepted), transport.clone());
-        tls.stores = tls.stores.through(transport.clone());
         let (progress, stages) = Stages::at_start();
         let store = Self {
             peers: PeerServer::start(routes, accepted, &runtime.tasks),
             exposure: exposure::of(&config, &tls, runtime.registry.clone())
                 .with_metrics_tls(listeners.metrics_tls.clone()),
+            default_keyspace,
+            without_admin,
             starts,
             config,
             runtime,
@@ -195,6 +210,7 @@ impl RunningStore {
             relay: Relay::new(runtime.registry.clone()),
             sees_certificates: config.tls.client_auth,
             exposure: self.exposure.clone(),
+            default_keyspace: self.default_keyspace.clone(),
             files: files.clone(),
             health: Arc::new(facts.describing(
                 config.settings(),
@@ -236,6 +252,7 @@ impl RunningStore {
             server.with_services(|routes, open| pontoon_admin::with_connections(routes, admin, open));
         let server = server.admitting(config.memory.requests, config.memory.client_bytes);
         let server = server.awaiting_first_admin(config.access.initial_admin.as_deref());
+        let server = server.without_admin(Arc::clone(&self.without_admin));
         let server = server.allowing(config.access.cors.clone(), config.access.host_whitelist.clone());
         let server = server.with_keyspace_metrics(config.keyspace_metrics.then_some(config.limits));
         let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.audit_log));
@@ -244,13 +261,13 @@ impl RunningStore {
             let (registry, session) = (runtime.registry.clone(), standby::session(&server));
             let task =
                 StandbyTask::new(node.clone(), engine.clone(), registry, session, of.bucket, of.history);
-            let task = task.keeping_closed(config.access.close_new_keyspaces);
+            let default = self.default_keyspace.clone();
             let (audit_log, admin, stop) =
                 (Arc::clone(&self.audit_log), config.access.initial_admin.clone(), runtime.stop.clone());
             runtime.spawn(async move {
                 // A cluster that has the primary's admins would never add its own first one.
                 if let Some(name) = admin {
-                    stop.run_until_cancelled(audit_log.add_first_admin(&name)).await;
+                    stop.run_until_cancelled(audit_log.add_first_admin(&name, &default)).await;
                 }
                 task.run(stop.cancelled_owned()).await;
             });
@@ -271,6 +288,8 @@ impl RunningStore {
                 if has_console { page.routes(ListenerExposure::Wider) } else { Router::new() };
             let reloaders = metrics_tls.iter().map(ServerTls::reloader).collect();
             runtime.background(pontoon_tls::watch(reloaders, RELOAD_INTERVAL));
+            let is_open = config.access.insecure || config.access.open_metrics;
+            let pages = if is_open { pages } else { server.checking_hosts(pages) };
             serve(listener, metrics_tls, pages.merge(console_routes));
         }
         if let Some(listener) = console {
@@ -360,7 +379,7 @@ impl RunningStore {
             self.stages.reached(StartupStage::Serving, Duration::MAX).await;
         }
         if let Some(name) = &self.config.access.initial_admin {
-            self.audit_log.add_first_admin(name).await;
+            self.audit_log.add_first_admin(name, &self.default_keyspace).await;
         }
         for warning in self.exposure.warnings() {
             tracing::warn!("{warning}");
@@ -398,7 +417,9 @@ impl RunningStore {
 
     /// Transfers leaderships, drains the requests in flight, and closes all components.
     async fn stop(self, end: End) -> anyhow::Result<()> {
-        let Self { config, runtime, peers, .. } = self;
+        let Self { config, runtime, peers, default_keyspace, without_admin, .. } = self;
+        // They refer to the keyspaces, which must be released before the engine closes.
+        drop((default_keyspace, without_admin));
         let header = runtime.header.clone();
         let leaving = runtime
             .registry

@@ -76,7 +76,7 @@ pub(crate) struct Config {
     pub(crate) cluster_name: Option<String>,
     /// Whether the web console is disabled.
     pub(crate) no_console: bool,
-    /// The access settings: the first admin, private keyspaces, and the allowed web origins and host names.
+    /// The access settings: the first admin, `--insecure`, and the allowed web origins and host names.
     pub(crate) access: access::AccessArgs,
     /// The limits on clients in each keyspace.
     pub(crate) limits: Limits,

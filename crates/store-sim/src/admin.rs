@@ -32,6 +32,12 @@ pub(crate) fn routes(runtime: &Runtime, site: &Site, etcd: &EtcdServices<NodeCon
         relay: Relay::new(registry.clone()),
         sees_certificates: false,
         exposure: Exposure::new(Vec::new(), false, registry.clone()),
+        default_keyspace: pontoon_gateway::DefaultKeyspace::new(
+            node.clone(),
+            registry.clone(),
+            Arc::clone(directory),
+            Tls::default().stores,
+        ),
         files: Files::claim().expect("the limit on open files suffices"),
         health: Arc::new(HealthFacts::new("/".into(), site.profile.limits, Tls::default(), lately)),
         set_log_filter: |_| Err(UsageError::new("the simulation has one log filter")),

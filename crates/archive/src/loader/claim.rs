@@ -39,7 +39,7 @@ use crate::error::Error;
 use crate::format::Hex;
 use crate::restore::shards;
 use crate::session::{Session, Store, addressed_by_id, is_denied, is_unavailable};
-use crate::snapshot::definition::{KeyspaceSpec, describe};
+use crate::snapshot::definition::{KeyspaceSpec, describe, describe_possibly_stale};
 
 /// An unfinished restore counts as stalled after this time without progress. A chunk of half a megabyte takes far less, even
 /// during an election.
@@ -149,7 +149,13 @@ impl<'a> Claim<'a> {
             let outcome = outcome?;
             if outcome.error.is_empty() && !outcome.unchanged {
                 self.wait_until_it_serves(outcome.id).await?;
-                return Ok((outcome.id, definition.closed));
+                if self.wanted.opens {
+                    Definer(&self.store).set_open(name, true).await?;
+                }
+                // A cluster with an admin closes every new keyspace.
+                let described = describe_possibly_stale(&self.store, &[name]).await;
+                let is_closed = described.is_ok_and(|it| it.get_ref().iter().any(|(_, it)| it.closed));
+                return Ok((outcome.id, definition.closed || is_closed));
             }
             if outcome.id == 0 {
                 let hint = if definition.closed { "; --open restores a closed keyspace as open" } else { "" };

@@ -132,8 +132,11 @@ pub(crate) fn difference(original: &NewKeyspace, copy: &NewKeyspace) -> Option<S
         wanted.ends_ms <= now_ms() || copy.certificates.iter().any(is_same)
     };
     Some(if *closed != copy.closed {
-        if *closed { "the copy is not closed" } else { "the copy is closed, and the original is open" }
-            .to_owned()
+        let advice = "close the original once its clients have credentials, or open the copy (`pontoon keyspace set NAME --closed=false`)";
+        match closed {
+            true => "the copy is not closed".to_owned(),
+            false => format!("the copy is closed, and the original is open; {advice}"),
+        }
     } else if let Some(alias) = wanted.aliases.iter().find(|alias| !own.aliases.contains(alias)) {
         format!("the copy lacks the alias {alias}, which another keyspace or a store may have")
     } else if let Some(certificate) = certificates.iter().find(|it| !is_listed(it)) {

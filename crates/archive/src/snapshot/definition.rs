@@ -53,6 +53,8 @@ pub struct KeyspaceSpec {
     pub definition: NewKeyspace,
     /// Accept a replica count above the number of stores, as a backup from a larger cluster may have.
     pub allow_fewer_stores: bool,
+    /// Open a new keyspace, which a cluster with an admin would otherwise close.
+    pub opens: bool,
 }
 
 impl KeyspaceSpec {
@@ -65,6 +67,7 @@ impl KeyspaceSpec {
         Self {
             definition: NewKeyspace { name: name.to_owned(), replicas, ..saved },
             allow_fewer_stores: true,
+            opens: false,
         }
     }
 
@@ -99,7 +102,11 @@ impl Overrides {
             // A protobuf merge replaces exactly the fields that are set. Decoding a fresh encoding cannot fail.
             let _ = definition.limits.get_or_insert_default().merge(&limits.encode_to_vec()[..]);
         }
-        KeyspaceSpec { definition, allow_fewer_stores: self.replicas.is_none() }
+        KeyspaceSpec {
+            definition,
+            allow_fewer_stores: self.replicas.is_none(),
+            opens: self.closed == Some(false),
+        }
     }
 }
 

@@ -26,8 +26,7 @@ use super::{deletions, loading, operators, report, successor};
 use crate::format::catalogue::{Catalogue, SavedGroup};
 use crate::format::heartbeat::{Heartbeat, HeartbeatReader};
 use crate::format::piece::Kind;
-use crate::loader::definition::Definer;
-use crate::loader::{KeyspaceCopy, Replaced};
+use crate::loader::Replaced;
 use crate::{Download, PlanError, Until, now_ms};
 
 /// The interval at which the bucket is polled.
@@ -327,7 +326,7 @@ impl Follower<'_> {
             return Err(Replaced.into());
         }
         // A definition that cannot be applied does not hold up the data.
-        let defined = if is_defined { Ok(()) } else { self.define(&copy, group).await };
+        let defined = if is_defined { Ok(()) } else { copy.define(group.definition()).await };
         let applied = |piece, owner| self.with_group(group.id, |it| it.applied = Some((piece, owner)));
         loading::apply(&mut copy, self.cluster, group.id, &pieces, applied).await?;
         self.with_group(group.id, |followed| {
@@ -337,16 +336,5 @@ impl Follower<'_> {
             }
         });
         defined
-    }
-
-    async fn define(&self, copy: &KeyspaceCopy, group: &SavedGroup) -> anyhow::Result<()> {
-        copy.define(group.definition()).await?;
-        let registry = self.cluster.registry();
-        let is_closed =
-            registry.group_named(&group.name).is_some_and(|record| registry.is_closed(record.id()));
-        if is_closed && !group.is_closed && self.cluster.may_open(&group.name) {
-            Definer(&copy.store).set_open(&group.name, true).await?;
-        }
-        Ok(())
     }
 }

@@ -34,7 +34,7 @@ fn elapsed_ms(since: Instant) -> u64 {
 }
 
 /// Compares a copy's definition in the registry with the primary's. One that differs is applied again.
-fn compare(cluster: &Cluster<'_>, registry: &Arc<Registry>, group: &SavedGroup, followed: &mut Followed) {
+fn compare(registry: &Arc<Registry>, group: &SavedGroup, followed: &mut Followed) {
     let is_compared = followed.difference.is_none() && followed.compared.ptr_eq(&Arc::downgrade(registry));
     if is_compared || followed.is_busy || followed.defined.as_ref() != Some(group) {
         return;
@@ -44,7 +44,8 @@ fn compare(cluster: &Cluster<'_>, registry: &Arc<Registry>, group: &SavedGroup, 
         Some(record) => {
             let (mut original, copy) =
                 (group.definition(), SavedGroup::of_record(registry, record).definition());
-            original.closed |= copy.closed && !cluster.may_open(&group.name);
+            // A cluster with an admin closes new keyspaces, and only its own operators open them.
+            original.closed |= copy.closed;
             difference(&original, &copy)
         }
         None => Some("its copy was deleted".to_owned()),
@@ -132,7 +133,7 @@ pub(super) fn publish(
     let (restored, fences_incoming) = extras.unwrap_or_default();
     let (common_ms, last_initial_id, mut loaded, mut total) = (worst_ms, primary.last_initial_id, 0, 0);
     primary.each_live(&registry, |group, followed| {
-        compare(cluster, &registry, group, followed);
+        compare(&registry, group, followed);
         let at = followed.applied.map(|(piece, _)| piece.at);
         (loaded, total) = (loaded + u64::from(at.is_some()), total + 1);
         let lag_ms = match at {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use pontoon_bucket::Bucket;
 use pontoon_cluster::change_restores;
 use pontoon_kv::internal::{Departure, Ownership};
-use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::Node;
 use pontoon_node::meta::{AUDIT_NAME, Registry, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
@@ -37,8 +36,6 @@ pub(super) struct Cluster<'a> {
     pub(super) bucket: Bucket,
     /// The registry's record when the follower began. Only its history and its id stay current.
     pub(super) standby: Standby,
-    /// Whether this cluster closes all new keyspaces.
-    pub(super) keeps_closed: bool,
 }
 
 impl Cluster<'_> {
@@ -49,11 +46,6 @@ impl Cluster<'_> {
     /// The source that the registry records for the copy of the primary's group `id`.
     pub(super) fn source(&self, id: u64) -> u64 {
         fingerprint(&[self.standby.history.as_bytes(), &id.to_le_bytes()]) | RestoreCommand::STANDBY_SOURCE
-    }
-
-    /// Whether a closed copy is opened if its original is open. A cluster closes `default` when it gets its first admin.
-    pub(super) fn may_open(&self, name: &str) -> bool {
-        !self.keeps_closed && name != DEFAULT_KEYSPACE
     }
 
     pub(super) async fn change(&self, command: &RestoreCommand) -> anyhow::Result<()> {

@@ -442,6 +442,11 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
     // the only admin is refused without it.
     let remove = RemoveOperatorRequest { name: request.name.clone(), open_to_all: true };
     let undo = async |global: &Global| {
+        // The first admin may have closed `default`, and a cluster with a closed keyspace needs an admin.
+        let is_other_admin = |it: &OperatorRow| it.role == "admin" && it.name != remove.name;
+        if role == OperatorRole::Admin && !list(global).await?.operators.iter().any(is_other_admin) {
+            crate::keyspace::access::set_closed("default", false, global).await?;
+        }
         let removed = ask_any(global, Retry::Always, async |channel| {
             OperatorsClient::new(channel).remove_operator(remove.clone()).await
         });

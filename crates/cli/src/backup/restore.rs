@@ -29,7 +29,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, conflicts_with = "keyspace")]
     without_operators: bool,
 
-    /// Restore closed keyspaces as open
+    /// Restore the keyspaces as open, even if they were closed or the cluster has an admin
     #[arg(long)]
     open: bool,
 

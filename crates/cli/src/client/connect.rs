@@ -32,7 +32,10 @@ use crate::output::note;
 /// The delay between two passes over the endpoints while a stream reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// Parses a client address. An `http://` or `https://` prefix is accepted as in etcd, and ignored: `--cacert` enables TLS.
+/// The end of the error for an `https://` address without `--cacert`.
+pub(crate) const HTTPS_WITHOUT_CA: &str = "an https URL, but without --cacert the command would send its credentials and data in plaintext; give --cacert";
+
+/// Parses a client address. An `http://` or `https://` prefix is accepted as in etcd, and dropped: `--cacert` enables TLS.
 pub(crate) fn endpoint(text: &str) -> Result<Endpoint, String> {
     let text = text.trim();
     let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);

@@ -199,6 +199,19 @@ pub(crate) async fn create(from: &Path, flags: &Values, global: &Global) -> anyh
     })
     .await?;
     verify_settings(&definitions, &mut outcomes, global).await?;
+    // Another cluster's output shows what was open there, which is no request to open it here.
+    let is_new = |outcome: &KeyspaceOutcome| outcome.error.is_empty() && !outcome.unchanged;
+    let opens = |entry: &list_file::Entry| {
+        if entry.is_output { flags.opens() } else { flags.and(&entry.values).opens() }
+    };
+    let open = entries.iter().zip(&definitions).zip(&outcomes);
+    let open =
+        open.filter(|((entry, definition), outcome)| opens(entry) && !definition.closed && is_new(outcome));
+    let open: Vec<_> = open.map(|(_, outcome)| outcome.name.clone()).collect();
+    let created = describe_all(&open, global).await?.keyspaces.into_iter().filter_map(|one| one.keyspace);
+    for keyspace in created.filter(|keyspace| keyspace.closed) {
+        super::access::set_closed(&keyspace.name, false, global).await?;
+    }
     tally.add(outcomes);
     tally.finish(global, ["created", "existed already"])
 }

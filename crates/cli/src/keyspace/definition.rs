@@ -8,6 +8,7 @@ use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{Keyspace, KeyspaceDescription, NewKeyspace, UpdateKeyspaceRequest};
 use serde::Serialize;
 
+use super::access::set_closed;
 use super::setting_flags::{CREATE, SET, SettingFlags, Values};
 use super::{bulk, limits};
 use crate::Global;
@@ -46,7 +47,12 @@ pub(crate) async fn run_create(args: CreateArgs, global: &Global) -> anyhow::Res
         return bulk::create(&from, &values, global).await;
     }
     let definition = values.definition(&name.unwrap_or_default()).map_err(UsageError::new)?;
-    GroupDescription::from(create(definition, global).await?).print_ready("keyspace", global)
+    let mut keyspace = create(definition, global).await?;
+    if keyspace.closed && values.opens() {
+        set_closed(&keyspace.name, false, global).await?;
+        keyspace.closed = false;
+    }
+    GroupDescription::from(keyspace).print_ready("keyspace", global)
 }
 
 /// Runs `keyspace set`, without printing the result. Returns whether the name is that of a log.
@@ -83,12 +89,7 @@ pub(crate) async fn run_close(name: String, closed: bool, global: &Global) -> an
         name: String,
         closed: bool,
     }
-    let definition = Some(NewKeyspace { name: name.clone(), closed, ..NewKeyspace::default() });
-    update(
-        UpdateKeyspaceRequest { definition, fields: vec!["closed".to_owned()], ..Default::default() },
-        global,
-    )
-    .await?;
+    set_closed(&name, closed, global).await?;
     global.output.print(&Access { name, closed }, |access| {
         let to = if access.closed {
             "closed to all but operators, its owners and bound certificates"

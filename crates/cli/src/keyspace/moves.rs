@@ -55,6 +55,9 @@ async fn other_cluster(to: &str, global: &Global) -> anyhow::Result<Option<Globa
     if !is_address {
         return Ok(Some(Global { timeout: global.timeout, ..Global::from_file(Path::new(to))? }));
     }
+    if to.contains("https://") && global.cacert.is_none() {
+        return Err(UsageError::new(format!("--to has {}", crate::connect::HTTPS_WITHOUT_CA)).into());
+    }
     let endpoints: Result<_, _> = to.split(',').map(endpoint).collect();
     let endpoints = endpoints.map_err(|why| UsageError::new(format!("--to: {why}")))?;
     // The token is a secret of this cluster.

@@ -33,6 +33,11 @@ impl Values {
         self.0.iter().any(|(own, _)| own.field == setting.field)
     }
 
+    /// Returns whether the values ask for an open keyspace, with `closed=false`.
+    pub(crate) fn opens(&self) -> bool {
+        self.0.iter().any(|(setting, _)| setting.field == "closed") && !self.parsed("").closed
+    }
+
     /// Returns these values, followed by `later`.
     pub(crate) fn and(&self, later: &Self) -> Self {
         Self([&self.0[..], &later.0].concat())

@@ -69,7 +69,7 @@ pub(crate) static SETTINGS: &[Setting] = &[
         field: "closed",
         other_names: &[],
         value_name: SWITCH,
-        help: "Restrict the keyspace to operators, its owners, and certificates bound to it",
+        help: "Restrict the keyspace to operators, its owners, and certificates bound to it; new keyspaces are closed once the cluster has an admin",
         parse: |text, to| switch(text).map(|closed| to.closed = closed),
     },
     Setting {

@@ -12,11 +12,11 @@ pub(crate) struct DefinitionArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     replicas: Option<u32>,
 
-    /// Restrict the keyspace to operators, its owners and its certificates, before it has any data [default: as saved]
+    /// Restrict the keyspace to operators, its owners and its certificates, before it has any data [default: if the cluster has an admin]
     #[arg(long)]
     closed: bool,
 
-    /// Create the keyspace open, even if it was closed when it was saved
+    /// Create the keyspace open, even if it was closed when it was saved or the cluster has an admin
     #[arg(long, conflicts_with = "closed")]
     open: bool,
 

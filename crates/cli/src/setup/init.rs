@@ -283,8 +283,6 @@ impl Setup<'_> {
             ("tls-peer-key", file("peer.key")),
             ("tls-peer-ca", file("peer-ca.pem")),
             ("initial-admin", Some(ADMIN.to_owned())),
-            ("close-new-keyspaces", None),
-            ("cors", Some("none".to_owned())),
         ]
     }
 
@@ -344,6 +342,9 @@ impl Setup<'_> {
             // Load balancers probe this port, so tenants can usually reach it too.
             if !is_local && !open_metrics {
                 settings.push(("metrics-client-ca", quoted(dir.join("ca.pem").display())));
+            }
+            if !is_local && open_metrics {
+                settings.push(("open-metrics", true.into()));
             }
             if running.is_empty() {
                 settings.extend([("initial-cluster", members.clone()), ("cluster-token", token.clone())]);

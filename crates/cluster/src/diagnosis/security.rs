@@ -1,10 +1,10 @@
-//! The stores' own warnings: open ports, credentials that expire, and failed reloads.
+//! Open keyspaces, and the stores' own warnings: open ports, credentials that expire, and failed reloads.
 //!
 //! A store before 0.4 sends each warning only as a line of `StoreHealth.exposed`. The phrases here identify the kind of such a line.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pontoon_proto::v1::{StoreHealth, StoreWarning, StoreWarningKind as Kind};
+use pontoon_proto::v1::{GroupSample, StoreHealth, StoreWarning, StoreWarningKind as Kind};
 
 use super::facts::{Facts, listed};
 use super::{Problem, Severity, Verdict};
@@ -15,9 +15,6 @@ pub const PEER_PORT_OPEN: &str = "the peer port is open";
 /// A phrase in the warning about an open peer port (`PEER_PORT_OPEN`). It is present if the cluster has an
 /// admin, because the open port then bypasses the cluster's logins.
 pub const BYPASSES_LOGINS: &str = "without a login";
-/// The prefix of a health report's warning that the keyspace `default` is open although the cluster has an admin.
-#[doc(hidden)]
-pub const DEFAULT_KEYSPACE_OPEN: &str = "the keyspace default is open";
 /// The prefix of a health report's warning about the expiry of the last admin token.
 pub const LAST_ADMIN_TOKEN: &str = "the last admin token";
 /// The prefix of a health report's warning about the expiry of a CA that the store's listeners trust.
@@ -40,7 +37,6 @@ fn parse_line(line: &str) -> StoreWarning {
             PEER_PORT_OPEN,
             if line.contains(BYPASSES_LOGINS) { Kind::PeerPortBypassesLogins } else { Kind::PeerPortOpen },
         ),
-        (DEFAULT_KEYSPACE_OPEN, Kind::DefaultKeyspaceOpen),
         (LAST_ADMIN_TOKEN, Kind::AdminTokenExpires),
         (CLUSTER_CA, Kind::CaExpires),
         (KEYSPACE_CERTIFICATE, Kind::KeyspaceCertificateExpires),
@@ -67,14 +63,25 @@ pub(super) fn diagnose(facts: &Facts<'_>, verdict: &mut Verdict) {
             by_kind.entry(warning.kind()).or_default().push((report.name.as_str(), warning));
         }
     }
+    verdict.cluster.extend(facts.health.open_keyspaces.as_ref().and_then(open_keyspaces));
     for (kind, warnings) in by_kind {
         let is_of_tenant = kind == Kind::KeyspaceCertificateExpires;
-        if is_of_tenant { &mut verdict.tenants } else { &mut verdict.cluster }.push(problem(kind, &warnings));
+        if is_of_tenant { &mut verdict.tenants } else { &mut verdict.cluster }
+            .extend(problem(kind, &warnings));
     }
 }
 
+fn open_keyspaces(GroupSample { count, names }: &GroupSample) -> Option<Problem> {
+    let more = count.saturating_sub(names.len() as u64);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    let what =
+        format!("these keyspaces are open to every client that can connect: {}{more}", names.join(", "));
+    let next = "give their clients credentials, and then run `pontoon keyspace set NAME --closed`; `pontoon keyspace list` shows all";
+    (*count > 0).then(|| Problem::new("keyspaces-open", Severity::Note, what, next).of(names))
+}
+
 /// Describes the warnings of one kind, each given with its store's name. There is at least one.
-fn problem(kind: Kind, warnings: &[(&str, StoreWarning)]) -> Problem {
+fn problem(kind: Kind, warnings: &[(&str, StoreWarning)]) -> Option<Problem> {
     let (first_store, first) = &warnings[0];
     let mut names: Vec<_> = warnings.iter().map(|(name, _)| (*name).to_owned()).collect();
     names.dedup();
@@ -83,7 +90,7 @@ fn problem(kind: Kind, warnings: &[(&str, StoreWarning)]) -> Problem {
     let problem = match kind {
         Kind::AdminApiOpen => {
             let what = format!("any client that can reach {stores} may delete keyspaces and remove stores");
-            let next = "add an operator: `pontoon operator add NAME --role admin`; or serve the admin API elsewhere (--listen-admin)";
+            let next = "add an operator: `pontoon operator add NAME --role admin`; or remove --insecure";
             Problem::new("admin-api-open", Severity::Note, what, next)
         }
         Kind::PeerPortOpen | Kind::PeerPortBypassesLogins => {
@@ -113,15 +120,11 @@ fn problem(kind: Kind, warnings: &[(&str, StoreWarning)]) -> Problem {
                 next,
             )
         }
+        // Only a store of 0.4 sends this, and the list of open keyspaces covers it.
+        Kind::DefaultKeyspaceOpen => return None,
         // The remaining kinds come from the registry, so all stores repeat the first one's warnings.
-        Kind::DefaultKeyspaceOpen => {
-            let what = "the keyspace default is open, and its alarms fail the stores' /health";
-            let next = "close it: `pontoon keyspace set default --closed`; if clients use it, give them credentials first";
-            return Problem::new("default-keyspace-open", Severity::Note, what, next)
-                .because(evidence.take(1));
-        }
         Kind::AdminTokenExpires => {
-            return Problem::new("admin-token-expires", Severity::Risk, &first.what, &first.next);
+            return Some(Problem::new("admin-token-expires", Severity::Risk, &first.what, &first.next));
         }
         Kind::KeyspaceCertificateExpires => {
             let own =
@@ -134,12 +137,11 @@ fn problem(kind: Kind, warnings: &[(&str, StoreWarning)]) -> Problem {
                         then run `pontoon keyspace certificates revoke NAME ID`";
             let keyspaces =
                 warnings.iter().map(|(_, it)| it.keyspace.as_str()).filter(|name| !name.is_empty());
-            return Problem::new("keyspace-certificate-expires", Severity::Risk, what, next)
-                .because(evidence)
-                .of(keyspaces.collect::<BTreeSet<_>>());
+            let problem = Problem::new("keyspace-certificate-expires", Severity::Risk, what, next);
+            return Some(problem.because(evidence).of(keyspaces.collect::<BTreeSet<_>>()));
         }
     };
-    problem.because(evidence).at(names)
+    Some(problem.because(evidence).at(names))
 }
 
 #[cfg(test)]

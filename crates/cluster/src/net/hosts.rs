@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use pontoon_kv::keyspace::{HostMeaning, keyspace_of_host};
 use pontoon_node::LogDigest;
-use pontoon_node::meta::{GroupRecord, Registry, StoreRecord, canonical_host};
+use pontoon_node::meta::internal::SERVICE_NAMES;
+use pontoon_node::meta::{DEFAULT_NAME, GroupRecord, Registry, StoreRecord, canonical_host};
 use tokio::sync::Semaphore;
 
 use crate::net::address::HostPort;
 
-/// The usual names of a Kubernetes Service in front of all stores.
-const SERVICE_NAMES: [&str; 2] = ["etcd", "pontoon"];
 /// The time limit of one DNS lookup, including its wait for a permit.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -20,7 +19,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 static LOOKUPS: Semaphore = Semaphore::const_new(4);
 static REPEATED: LogDigest = LogDigest::new("more member lists repeat one address");
 
-/// Returns the meaning of a host name, or `None` if the usual rule applies: its first label names the keyspace.
+/// Returns the meaning of a host name, or `None` if the usual rule applies: the first of several labels names the keyspace.
 #[must_use]
 pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
     if host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok() {
@@ -37,6 +36,9 @@ pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
             if group.retired.is_some() { format!("{} (deleted)", group.name) } else { group.name.clone() };
         return Some(HostMeaning::Keyspace(name.into()));
     }
+    if !host.contains('.') {
+        return is_short_name_ambiguous(registry, &host).then_some(HostMeaning::Ambiguous);
+    }
     let label = keyspace_of_host(&host).filter(|label| registry.group_named(label).is_none())?;
     // Matches a store's host name followed by a DNS search domain, such as
     // `pontoon-0.pontoon-peers.NAMESPACE.svc`.
@@ -44,16 +46,28 @@ pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
         own.contains('.')
             && host.strip_prefix(&own.to_ascii_lowercase()).is_some_and(|rest| rest.starts_with('.'))
     };
-    // A Service name such as `etcd.NAMESPACE.svc` selects the keyspace `default`, but only while no alias or
-    // deleted keyspace has the same first label. Otherwise the clients of a mistyped or deleted tenant would
-    // reach that shared keyspace.
-    let is_service = || {
-        SERVICE_NAMES.contains(&label)
-            && host.split('.').nth(2) == Some("svc")
-            && !registry.groups.has_alias_under(&format!("{label}."))
-            && !registry.groups.retired().any(|group| group.name == label)
+    // The clients of a mistyped or deleted tenant must not reach `default`. So only two kinds of names select it: that of a
+    // Service, such as `etcd.NAMESPACE.svc`, and any name in a cluster without tenants.
+    let is_service = SERVICE_NAMES.contains(&label) && host.split('.').nth(2) == Some("svc");
+    let means_default = || {
+        (is_service || registry.has_only_default() && registry.knows_all_former_names())
+            && !registry.is_tenant_host(&host)
     };
-    (registry.store_hosts().any(extends) || is_service()).then_some(HostMeaning::Cluster)
+    (registry.store_hosts().any(extends) || means_default()).then_some(HostMeaning::Cluster)
+}
+
+/// Returns whether a host name without a dot may be meant for a keyspace, as the name of a tenant's Service is.
+fn is_short_name_ambiguous(registry: &Registry, host: &str) -> bool {
+    let is_of_cluster = || {
+        let mut labels = registry.store_hosts().filter_map(|own| own.split('.').next());
+        host == DEFAULT_NAME
+            || SERVICE_NAMES.contains(&host)
+            || labels.any(|label| label.eq_ignore_ascii_case(host))
+            || registry.stores.values().any(|store| store.name.eq_ignore_ascii_case(host))
+    };
+    // Some clients send no host name in this place, but a description of their endpoints.
+    let is_name = keyspace_of_host(&format!("{host}.example")).is_some();
+    is_name && (registry.is_tenant_host(host) || !is_of_cluster() && !registry.has_only_default())
 }
 
 fn client_address(store: &StoreRecord) -> Option<HostPort> {
@@ -226,6 +240,21 @@ mod tests {
         }
         create(&mut registry, "etcd");
         assert_eq!(meaning(&registry, "etcd.ns.svc"), None, "the keyspace of that name keeps its clients");
+    }
+
+    #[test]
+    fn an_unknown_name_means_default_only_in_a_cluster_without_tenants() {
+        let mut registry = cluster(["a.example", "b.example", "c.example"]);
+        assert_eq!(meaning(&registry, "bank"), None);
+        assert_eq!(meaning(&registry, "db.corp.example"), Some(HostMeaning::Cluster));
+        create(&mut registry, "bank");
+        assert_eq!(meaning(&registry, "db.corp.example"), None, "it selects the missing keyspace db");
+        for host in ["bank", "BANK.", "bank-etcd"] {
+            assert_eq!(meaning(&registry, host), Some(HostMeaning::Ambiguous), "{host}");
+        }
+        for host in ["localhost", "a", "n2", "etcd", "default"] {
+            assert_eq!(meaning(&registry, host), None, "{host}");
+        }
     }
 
     #[test]

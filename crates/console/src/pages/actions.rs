@@ -56,8 +56,9 @@ struct Create {
     /// The replica count; 0 means the cluster's default.
     #[serde(default)]
     replicas: u32,
+    /// Without a value, the cluster's default applies.
     #[serde(default)]
-    closed: bool,
+    closed: Option<bool>,
     #[serde(default)]
     limits: Configured,
 }
@@ -68,7 +69,13 @@ pub(super) async fn create(State(site): State<Site>, req: ApiRequest, body: Byte
     let limits = Some(limits.0).filter(|limits| *limits != api::KeyspaceLimits::default());
     // Use the bulk call `CreateMany` for one keyspace, because only it takes both `closed` and limits.
     let request = api::CreateManyRequest {
-        keyspaces: vec![api::NewKeyspace { name, replicas, limits, closed, ..Default::default() }],
+        keyspaces: vec![api::NewKeyspace {
+            name,
+            replicas,
+            limits,
+            closed: closed == Some(true),
+            ..Default::default()
+        }],
     };
     let request = req.caller.admin(tokio_stream::once(request));
     let mut responses = rpc::keyspaces(site.service()).create_many(request).await?.into_inner();
@@ -85,6 +92,12 @@ pub(super) async fn create(State(site): State<Site>, req: ApiRequest, body: Byte
     }
     if !outcome.error.is_empty() {
         return Err(ApiError::bad(outcome.error));
+    }
+    // A cluster with an admin closes every new keyspace.
+    if closed == Some(false) && !site.is_open(&req.caller).await {
+        return site
+            .update(&req, outcome.name, KeyspaceChange { closed: Some(false), ..KeyspaceChange::default() })
+            .await;
     }
     Ok(site.changed())
 }

@@ -10,3 +10,4 @@ mod log_lifecycle;
 mod log_trimming;
 mod logs;
 mod routing;
+mod unnamed;

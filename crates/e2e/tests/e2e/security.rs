@@ -12,6 +12,7 @@ mod audit;
 mod audit_log;
 mod blame;
 mod certificates;
+mod defaults;
 mod diagnosis;
 mod inspect;
 mod isolation;

@@ -19,14 +19,14 @@ use tonic::Status;
 use crate::access::forwarded_identity::{ForwardedIdentity, ForwardedOperator};
 
 /// The metadata keys that may carry a token.
-const TOKEN_METADATA: [&str; 2] = ["authorization", "token"];
+pub(crate) const TOKEN_METADATA: [&str; 2] = ["authorization", "token"];
 /// The scheme prefix in HTTP's `authorization` header.
 const BEARER: &str = "Bearer ";
 
 /// The authenticated sender of a call that needs a role. It is stored in the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The operator's name. Empty for the store's own user on a Unix socket, and for all callers while no login is required.
+    /// The operator's name. Empty for the store's own user on a Unix socket, and for those who may administer a cluster without an admin.
     pub name: Arc<str>,
     /// The operator's role.
     pub role: OperatorRole,
@@ -39,9 +39,14 @@ impl Caller {
         Self { name: record.name.as_str().into(), role: record.role(), owns: record.owns.as_slice().into() }
     }
 
-    /// Returns the anonymous admin: the store's own user on a Unix socket, or any caller while no login is required.
+    /// Returns the anonymous admin: the store's own user on a Unix socket, or a caller that may administer a cluster without an admin.
     pub(crate) fn anonymous_admin() -> Self {
         Self { name: "".into(), role: OperatorRole::Admin, owns: [].into() }
+    }
+
+    /// Returns a caller that may only inspect a cluster without an admin. No operator has its name.
+    pub(crate) fn anonymous_viewer() -> Self {
+        Self { name: "(anonymous)".into(), role: OperatorRole::Viewer, owns: [].into() }
     }
 
     /// Describes the holder of a tenant's certificate for the audit log, as `KEYSPACE/COMMON_NAME`. No operator has such a name,

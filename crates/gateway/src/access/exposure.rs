@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_cluster::diagnosis::security::{BYPASSES_LOGINS, DEFAULT_KEYSPACE_OPEN, PEER_PORT_OPEN};
+use pontoon_cluster::diagnosis::security::{BYPASSES_LOGINS, PEER_PORT_OPEN};
 use pontoon_cluster::internal::warning_line;
 use pontoon_cluster::now_ms;
-use pontoon_node::meta::{DEFAULT_GROUP, Registry};
+use pontoon_node::meta::Registry;
 use pontoon_proto::v1::{StoreWarning, StoreWarningKind as Kind};
 use pontoon_tls::ServerTls;
 use pontoon_tls::internal::reload_error;
@@ -26,13 +26,12 @@ pub struct Exposure {
     peer_port: Option<String>,
     tls: Tls,
     metrics_tls: Option<ServerTls>,
-    closes_new_keyspaces: bool,
     registry: watch::Receiver<Arc<Registry>>,
 }
 
 impl Exposure {
-    /// Describes a store whose admin API listens on the non-loopback `addresses`. `certificates` is whether
-    /// clients must present a certificate.
+    /// Describes a store whose admin API accepts changes on the non-loopback `addresses`, because of `--insecure`.
+    /// `certificates` is whether clients must present a certificate.
     #[must_use]
     pub fn new(addresses: Vec<String>, certificates: bool, registry: watch::Receiver<Arc<Registry>>) -> Self {
         Self {
@@ -41,7 +40,6 @@ impl Exposure {
             peer_port: None,
             tls: Tls::default(),
             metrics_tls: None,
-            closes_new_keyspaces: false,
             registry,
         }
     }
@@ -60,20 +58,6 @@ impl Exposure {
         Self { metrics_tls, ..self }
     }
 
-    /// Sets whether keyspaces that are created through this store are private (closed) even if the request
-    /// does not ask for that.
-    #[must_use]
-    pub fn closing_new_keyspaces(self, closes_new_keyspaces: bool) -> Self {
-        Self { closes_new_keyspaces, ..self }
-    }
-
-    /// Whether keyspaces that are created through this store are always private (closed). See
-    /// [`Exposure::closing_new_keyspaces`].
-    #[must_use]
-    pub fn closes_new_keyspaces(&self) -> bool {
-        self.closes_new_keyspaces
-    }
-
     /// Returns a receiver for the current registry.
     pub(crate) fn registry(&self) -> watch::Receiver<Arc<Registry>> {
         self.registry.clone()
@@ -89,13 +73,13 @@ impl Exposure {
         self.tls.clients.iter().chain(&self.tls.peers).any(|listener| listener.has_authority(ca))
     }
 
-    /// Whether the admin API is reachable over the network without a login.
+    /// Whether the admin API accepts changes over the network without a login.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.addresses.is_empty() && !self.registry.borrow().operators.ask_for_login()
     }
 
-    /// All security warnings about the admin API, the peer port, the keyspace `default` and expiring
+    /// All security warnings about the admin API, the peer port and expiring
     /// credentials, each with its remedy.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
@@ -118,7 +102,7 @@ impl Exposure {
     }
 
     fn security_warnings(&self) -> Vec<StoreWarning> {
-        [self.admin_api_warning(), self.peer_port_warning(), self.default_keyspace_warning()]
+        [self.admin_api_warning(), self.peer_port_warning()]
             .into_iter()
             .flatten()
             .chain(self.expiry_warnings())
@@ -145,8 +129,9 @@ impl Exposure {
         let who = if self.certificates { "every client certificate" } else { "any client that reaches it" };
         self.is_open().then(|| {
             let addresses = self.addresses.join(", ");
-            let what = format!("the admin API is open on {addresses}: {who} may delete keyspaces and remove stores");
-            let next = "add an operator (`pontoon operator add NAME --role admin`), or serve it elsewhere (--listen-admin)";
+            let what =
+                format!("the admin API is open on {addresses}: {who} may delete keyspaces and remove stores");
+            let next = "add an operator (`pontoon operator add NAME --role admin`), or remove --insecure";
             warning(Kind::AdminApiOpen, what, next)
         })
     }
@@ -173,15 +158,6 @@ impl Exposure {
             "{PEER_PORT_OPEN} on {address}: {who} can impersonate a store and use every keyspace{bypass}"
         );
         Some(warning(kind, what, remedy))
-    }
-
-    fn default_keyspace_warning(&self) -> Option<StoreWarning> {
-        let registry = self.registry.borrow();
-        let is_open = registry.group(DEFAULT_GROUP).is_some() && !registry.is_closed(DEFAULT_GROUP);
-        (is_open && registry.operators.ask_for_login()).then(|| {
-            let what = format!("{DEFAULT_KEYSPACE_OPEN}: unless it has users, any client can raise its alarms and so fail /health");
-            warning(Kind::DefaultKeyspaceOpen, what, "run `pontoon keyspace set default --closed`")
-        })
     }
 
     fn expiry_warnings(&self) -> Vec<StoreWarning> {

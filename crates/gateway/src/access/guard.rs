@@ -5,7 +5,7 @@
 //! A restarted store has the registry of its last checkpoint, and a joining store has the cluster's initial
 //! registry. Either may lack operators and private keyspaces, so the first requests wait for a read barrier.
 //! So does a call with an unknown token, because the token may be new. With `--initial-admin`, requests also wait
-//! until that admin exists, because a cluster without one refuses no caller.
+//! until that admin exists, because `default` is open until then.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -36,6 +36,8 @@ use crate::access::policy::{LOGIN, Policy, Refusal, lacks_first_admin};
 use crate::access::private_keyspaces::EnteredByRole;
 use crate::access::rights::{METRICS, MinRole, Owners, Right};
 use crate::access::trust::RegistryTrust;
+use crate::access::unnamed;
+use crate::access::without_admin::WithoutAdmin;
 use crate::admission::Account;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::slots::Origin;
@@ -80,6 +82,8 @@ struct Shared {
     first_admin: OnceLock<String>,
     /// The local registry has caught up, and has shown that the first admin was added.
     has_first_admin: AtomicBool,
+    /// Without these rules, every caller may administer a cluster that has no admin.
+    without_admin: OnceLock<Arc<WithoutAdmin>>,
     /// When each operator's access to a keyspace was last recorded in the audit log.
     accesses: Mutex<HashMap<Access, Instant>>,
 }
@@ -167,6 +171,7 @@ impl Guard {
             first_wait: OnceLock::new(),
             first_admin: OnceLock::new(),
             has_first_admin: AtomicBool::new(false),
+            without_admin: OnceLock::new(),
             accesses: Mutex::default(),
         };
         let shared = Arc::new(shared);
@@ -201,6 +206,11 @@ impl Guard {
     /// Holds back changes and calls to keyspaces until the cluster has had the admin `name`.
     pub(crate) fn await_first_admin(&self, name: &str) {
         let _ = self.shared.first_admin.set(name.to_owned());
+    }
+
+    /// Applies `rules` while the cluster has no admin.
+    pub(crate) fn restrict_without_admin(&self, rules: Arc<WithoutAdmin>) {
+        let _ = self.shared.without_admin.set(rules);
     }
 
     /// Returns whether a decision still holds.
@@ -331,12 +341,16 @@ impl Shared {
         if self.may_lack_operators(right) {
             self.catch_up().await?;
         }
-        match policy.admit(head, right) {
+        let caller = match policy.admit(head, right) {
             Err(Refusal::BadToken) => {
                 self.lookups.catch_up().await?;
-                Ok(policy.admit(head, right)?)
+                policy.admit(head, right)?
             }
-            decided => Ok(decided?),
+            decided => decided?,
+        };
+        match self.without_admin.get().filter(|_| caller.name.is_empty()) {
+            Some(rules) => Ok(rules.admit(head, right).await?.unwrap_or(caller)),
+            None => Ok(caller),
         }
     }
 
@@ -452,7 +466,7 @@ impl Guard {
             }
             None if is_for_keyspace => {
                 let entered = match certified {
-                    Ok(()) => shared.enter(&mut head).await,
+                    Ok(()) => shared.enter(&mut head).await.and_then(|()| unnamed::check(&head, policy)),
                     Err(status) => Err(status),
                 };
                 let is_refused = entered.is_err() || head.extensions().get::<HiddenKeyspace>().is_some();

@@ -10,7 +10,7 @@ use pontoon_tls::internal::ListedHosts;
 /// Returns the keyspace that a host name selects.
 pub(crate) fn keyspace(registry: &Registry, host: &str) -> Option<String> {
     match meaning(registry, host) {
-        Some(HostMeaning::Cluster) => None,
+        Some(HostMeaning::Cluster | HostMeaning::Ambiguous) => None,
         Some(HostMeaning::Keyspace(name)) => Some(name.to_string()),
         None => keyspace_of_host(host).map(str::to_ascii_lowercase),
     }
@@ -31,7 +31,7 @@ fn is_shared_endpoint(info: &ConnectionInfo, registry: &Registry, listed: &Liste
 }
 
 /// Resolves the host name that the client dialled, and stores the result in request extensions. It adds
-/// [`HostMeaning`] if the host is a keyspace's alias or a name of the cluster. It adds [`AnyAddress`] if the
+/// [`HostMeaning`] unless the host's first label selects the keyspace. It adds [`AnyAddress`] if the
 /// client certificate selects the keyspace, so that member lists may use the stores' advertised addresses.
 pub(crate) fn resolve<B>(request: &mut Request<B>, registry: &Registry, listed: Option<&ListedHosts>) {
     let Some(DialledHost(authority)) = request.extensions().get().cloned() else { return };

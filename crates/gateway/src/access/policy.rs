@@ -199,7 +199,7 @@ impl Policy {
     /// Authorizes a call that needs a role, and returns its caller.
     pub(crate) fn admit(&self, head: &Request<()>, right: Right) -> Result<Caller, Refusal> {
         let registry = self.registry();
-        // Roles are not enforced until the cluster has an admin.
+        // Roles are not enforced until the cluster has an admin; `without_admin.rs` has the rules for that time.
         if !registry.operators.ask_for_login() {
             return Ok(Caller::anonymous_admin());
         }
@@ -264,7 +264,7 @@ impl Policy {
     }
 }
 
-/// Returns whether the stores have yet to add the first admin `name` (`--initial-admin`), or to make `default` private.
+/// Returns whether the stores have yet to add the first admin `name` (`--initial-admin`), or to decide whether `default` is closed.
 pub(crate) fn lacks_first_admin(registry: &Registry, name: &str) -> bool {
     let operators = &registry.operators;
     // Setup is unfinished if the admin exists but the keyspace `default` is still public: another store is

@@ -47,6 +47,14 @@ fn only<'a>(registry: &'a Registry, mut groups: impl Iterator<Item = &'a GroupRe
     (group.kind() == GroupKind::Kv && registry.is_closed(group.id())).then_some(group.name.as_str())
 }
 
+/// Returns the name of an owner's keyspace, if it has exactly one and that is not deleted. Its logs do not count.
+fn only_keyspace_of<'a>(owner: &Caller, registry: &'a Registry) -> Option<&'a str> {
+    let owned = owner.owned().iter().filter_map(|id| registry.groups.get(id));
+    let mut keyspaces = owned.filter(|group| group.kind() == GroupKind::Kv);
+    let keyspace = keyspaces.next().filter(|it| it.retired.is_none() && keyspaces.next().is_none())?;
+    Some(&keyspace.name)
+}
+
 /// Sets the keyspace of a request that does not name one.
 fn name<B>(request: &mut Request<B>, keyspace: Option<&str>) {
     if let Some(keyspace) = keyspace.filter(|_| !names_one(request.headers(), request.extensions())) {
@@ -107,8 +115,7 @@ pub(crate) fn enter<B>(request: &mut Request<B>, registry: &Registry) -> Result<
         _ => None,
     };
     if let Some(caller) = caller.filter(|caller| caller.role == OperatorRole::Owner) {
-        let owned = caller.owned().iter().filter_map(|id| registry.groups.get(id));
-        name(request, only(registry, owned));
+        name(request, only_keyspace_of(caller, registry));
     }
     let selected = with_name(request.headers(), request.extensions(), |name| {
         registry

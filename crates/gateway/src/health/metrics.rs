@@ -64,13 +64,13 @@ impl Collector for ProcessMetrics {
     }
 }
 
-/// Reports whether the admin API is reachable over the network without a login.
+/// Reports whether the admin API accepts changes over the network without a login.
 #[derive(Debug)]
 pub(super) struct AdminMetrics(pub(super) Exposure);
 
 impl Collector for AdminMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let help = "1 while the admin API is reachable over the network without a login";
+        let help = "1 while the admin API accepts changes over the network without a login";
         let gauge = ConstGauge::new(f64::from(self.0.is_open()));
         gauge.encode(encoder.encode_descriptor("admin_api_open", help, None, MetricType::Gauge)?)
     }

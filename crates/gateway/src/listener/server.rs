@@ -4,6 +4,8 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::middleware::Next;
+use axum::response::IntoResponse as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -29,6 +31,8 @@ use crate::access::audit::Auditor;
 use crate::access::browsers::Browsers;
 use crate::access::guard::Guard;
 use crate::access::private_keyspaces::Admitted;
+use crate::access::rights::METRICS;
+use crate::access::without_admin::WithoutAdmin;
 use crate::admission::Pools;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::sending::SendingLayer;
@@ -121,6 +125,7 @@ pub type InternalKv = BoxCloneService<Request<Body>, Response<Body>, Infallible>
 #[derive(Clone, Debug)]
 pub struct ClientServer {
     node: Node,
+    registry: watch::Receiver<Arc<Registry>>,
     etcd: EtcdServices<NodeConsensus>,
     services: Routes,
     pages: axum::Router,
@@ -155,7 +160,7 @@ impl ClientServer {
         let forward = Forwarder::new(
             node.clone(),
             directory,
-            registry,
+            registry.clone(),
             stages.clone(),
             channels,
             Arc::clone(&pools),
@@ -178,7 +183,8 @@ impl ClientServer {
             places,
             times: RequestTimes::default(),
             traces: None,
-            browsers: Arc::default(),
+            browsers: Arc::new(Browsers::new(Vec::new(), Vec::new(), registry.clone())),
+            registry,
         }
     }
 
@@ -217,6 +223,13 @@ impl ClientServer {
         self
     }
 
+    /// Restricts the admin API by `rules` while the cluster has no admin.
+    #[must_use]
+    pub fn without_admin(self, rules: Arc<WithoutAdmin>) -> Self {
+        self.guard.restrict_without_admin(rules);
+        self
+    }
+
     /// Serves the web console's `routes` below `/console/` on the listeners of the admin API, to requests that have the header
     /// [`CONSOLE_PROXY_HEADER`]. A browser does not send it, so these listeners need no defence against other sites' pages.
     #[must_use]
@@ -237,11 +250,26 @@ impl ClientServer {
         Self { guard: self.guard.audited_by(auditor, self.receiving.clone()), ..self }
     }
 
-    /// Restricts HTTP requests to these origins and, without TLS, to these lower-case host names. A list that is empty or has `*` allows
-    /// all.
+    /// Allows HTTP requests from these foreign origins and, without TLS, only for these lower-case host names. `*` stands for all.
+    /// Without `hosts`, the cluster's own names are allowed.
     #[must_use]
     pub fn allowing(self, origins: Vec<String>, hosts: Vec<String>) -> Self {
-        Self { browsers: Arc::new(Browsers::new(origins, hosts)), ..self }
+        Self { browsers: Arc::new(Browsers::new(origins, hosts, self.registry.clone())), ..self }
+    }
+
+    /// Makes `pages`, which another listener serves, refuse `/metrics` under the host names that the client listeners refuse.
+    pub fn checking_hosts(&self, pages: axum::Router) -> axum::Router {
+        let browsers = Arc::clone(&self.browsers);
+        pages.layer(axum::middleware::from_fn(move |request: axum::extract::Request, next: Next| {
+            let checked =
+                if request.uri().path() == METRICS { browsers.check_host(&request) } else { Ok(()) };
+            async move {
+                match checked {
+                    Ok(()) => next.run(request).await,
+                    Err(refusal) => refusal.into_response(),
+                }
+            }
+        }))
     }
 
     /// Serves each keyspace's metrics to its clients at `/metrics/keyspace`. `limits` has the quota of keyspaces without their own.

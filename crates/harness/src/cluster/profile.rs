@@ -103,8 +103,6 @@ impl Profile {
         command.env("PONTOON_BACKUP_TO", self.backup_url()).envs([
             ("PONTOON_TLS_CLIENT_AUTH", "true"),
             ("PONTOON_INITIAL_ADMIN", ADMIN),
-            ("PONTOON_CLOSE_NEW_KEYSPACES", "true"),
-            ("PONTOON_CORS", "none"),
             ("PONTOON_AUTO_COMPACTION_RETENTION", "3s"),
             ("PONTOON_BACKUP_INTERVAL", "500ms"),
             ("PONTOON_UNENCRYPTED", "true"),

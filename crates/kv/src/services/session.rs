@@ -54,6 +54,21 @@ impl Credentials {
         }
     }
 
+    /// Returns the caller that the credentials stand for. It accepts a token that had not expired `age_seconds` ago.
+    fn resolve(&self, control: &Control, age_seconds: u64) -> Result<Caller, EtcdError> {
+        let name = match self {
+            Self::Nothing => return Ok(Caller::Anonymous),
+            Self::Token(_) if !control.auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
+            Self::Token(token) => {
+                let name = control.auth.check_token(token, now_seconds().saturating_sub(age_seconds));
+                name.ok_or(EtcdError::InvalidAuthToken)?.into()
+            }
+            // Do not check here that the certificate's user exists. The later permission checks reject an unknown user.
+            Self::Certificate(CertificateUser(name)) => Arc::clone(name),
+        };
+        Ok(Caller::User { name, revision: control.auth.revision() })
+    }
+
     /// Builds a request that carries `message` and these credentials. [`by`](Self::by) extracts them again.
     pub(super) fn with<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -68,6 +83,16 @@ impl Credentials {
             Self::Certificate(user) => _ = request.extensions_mut().insert(user.clone()),
         }
         request
+    }
+}
+
+impl Keyspace {
+    /// Returns whether authentication is enabled, and a request's credentials are those of a user with the role `root`.
+    #[must_use]
+    pub fn is_root(&self, metadata: &HeaderMap, extensions: &Extensions) -> bool {
+        let control = self.control();
+        let caller = Credentials::by(metadata, extensions).resolve(&control, 0);
+        control.auth.is_enabled() && caller.and_then(|caller| control.auth.permit_admin(&caller)).is_ok()
     }
 }
 
@@ -275,17 +300,6 @@ impl<C: Consensus> EtcdServices<C> {
         shown: &Credentials,
         age_seconds: u64,
     ) -> Result<Caller, EtcdError> {
-        let control = keyspace.control();
-        let name = match shown {
-            Credentials::Nothing => return Ok(Caller::Anonymous),
-            Credentials::Token(_) if !control.auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
-            Credentials::Token(token) => {
-                let name = control.auth.check_token(token, now_seconds().saturating_sub(age_seconds));
-                name.ok_or(EtcdError::InvalidAuthToken)?.into()
-            }
-            // Do not check here that the certificate's user exists. The later permission checks reject an unknown user.
-            Credentials::Certificate(CertificateUser(name)) => Arc::clone(name),
-        };
-        Ok(Caller::User { name, revision: control.auth.revision() })
+        shown.resolve(&keyspace.control(), age_seconds)
     }
 }

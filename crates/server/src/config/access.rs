@@ -7,27 +7,36 @@ use clap::Args;
 use pontoon_cluster::{HostPort, OperatorToken, UsageError};
 use pontoon_node::meta::check_operator_name;
 
-/// The flags of `pontoon serve` about access. `--cors` and `--host-whitelist` have etcd's names and defaults.
+/// The flags of `pontoon serve` about access. `--cors` and `--host-whitelist` have etcd's names.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AccessArgs {
-    /// If the cluster never had an admin, add one that logs in with client certificates of this common name, and close `default`
+    /// If the cluster never had an admin, add one that logs in with client certificates of this common name, and close `default` if it is unused
     #[arg(long, value_name = "NAME", value_parser = operator_name)]
     pub(crate) initial_admin: Option<String>,
 
-    /// Close every keyspace that is created through this store, as with `keyspace create --closed`
+    /// Allow listeners beyond loopback without TLS or client certificates, and let remote callers administer a cluster that has no admin
     #[arg(long)]
-    pub(crate) close_new_keyspaces: bool,
+    pub(crate) insecure: bool,
+
+    /// Allow --metrics-listen beyond loopback without client certificates; the metrics reveal the names of keyspaces
+    #[arg(long)]
+    pub(crate) open_metrics: bool,
+
+    /// Has no effect. `pontoon init` of release 0.4 wrote it into every store's configuration file
+    #[arg(long = "close-new-keyspaces", hide = true)]
+    _close_new_keyspaces: bool,
 
     /// Join with the token in this file, from `pontoon store token`; a store that is already a member ignores it
     #[arg(long, value_name = "FILE")]
     join_token_file: Option<PathBuf>,
 
-    /// Origins of web pages that may use the client ports, such as `https://ui.example`; `*`: all; `none`: no origin
-    #[arg(long, value_name = "ORIGIN,..", value_delimiter = ',', default_value = "*", value_parser = origin)]
+    /// Origins of web pages that may use the client ports, such as `https://ui.example`; `*`: all; `none`: no foreign one
+    #[arg(long, value_name = "ORIGIN,..", value_delimiter = ',', default_value = "none", value_parser = origin)]
     pub(crate) cors: Vec<String>,
 
     /// Host names allowed in HTTP requests without TLS, to prevent DNS rebinding; `*.DOMAIN`: all subdomains; `*`: all
-    #[arg(long, value_name = "HOST,..", value_delimiter = ',', default_value = "*", value_parser = host)]
+    /// [default: IP addresses, localhost, the stores' advertised hosts, and keyspaces' aliases]
+    #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = host)]
     pub(crate) host_whitelist: Vec<String>,
 }
 

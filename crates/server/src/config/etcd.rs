@@ -28,6 +28,8 @@ pub(super) fn check(args: &mut ServeArgs) -> Result<(), UsageError> {
             Listener::Client => (args.tls.tls_cert.is_some(), "--cert-file or --tls-cert"),
             Listener::Peer => (args.tls.tls_peer_cert.is_some(), "--peer-cert-file or --tls-peer-cert"),
             Listener::Metrics if scheme == "http" => {
+                // In etcd, this is the way to ask for metrics without a certificate.
+                args.access.open_metrics |= args.tls.tls_client_auth;
                 (args.tls.metrics_tls || args.tls.metrics_client_ca.is_some(), "--metrics-tls")
             }
             Listener::Metrics => {
@@ -133,6 +135,16 @@ pub(crate) fn translate(
     for name in table::names().chain(native.iter().copied()) {
         let suffix = name.to_uppercase().replace('-', "_");
         if env(&format!("ETCD_{suffix}")).is_some_and(|value| !value.is_empty()) {
+            // Without the setting, the store would accept certificates that etcd refuses, or found a cluster of its own.
+            let restricts_callers = name.contains("-crl-") || name.contains("-allowed-");
+            let founds_alone =
+                name == "initial-cluster" && !overridden.contains(name) && !overridden.contains("join");
+            if restricts_callers || founds_alone {
+                return Err(UsageError::new(format!(
+                    "ETCD_{suffix} is set, and ignoring it is unsafe; only PONTOON_* variables are read, so rename it to \
+                     PONTOON_{suffix}, or unset it"
+                )));
+            }
             translated.warnings.insert(format!(
                 "ETCD_{suffix} is ignored, because only PONTOON_* variables are read; rename it to PONTOON_{suffix}"
             ));

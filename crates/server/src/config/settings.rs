@@ -56,7 +56,7 @@ impl Config {
             ("flow-control", self.flow_control.name().to_owned()),
             ("fair-queueing", self.fair_queueing.to_string()),
             ("keyspace-metrics", self.keyspace_metrics.to_string()),
-            ("close-new-keyspaces", self.access.close_new_keyspaces.to_string()),
+            ("insecure", self.access.insecure.to_string()),
             ("tls-cert", is_set(self.tls.clients.is_some())),
             ("cipher-suites", policy_summary(&self.tls_policy)),
             ("audit-log", is_set(self.audit_log.is_some())),

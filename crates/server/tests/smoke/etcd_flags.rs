@@ -118,6 +118,18 @@ fn flags_that_would_change_the_meaning_are_refused_with_a_hint() {
 }
 
 #[test]
+fn a_variable_of_etcd_is_refused_if_ignoring_it_is_unsafe() {
+    let directory = tempfile::tempdir().expect("a directory");
+    for name in ["ETCD_INITIAL_CLUSTER", "ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CERT_ALLOWED_CN"] {
+        // The invalid flag ends a store that accepts the variable.
+        let output =
+            serve(&directory, "--max-txn-ops 5").env(name, "a=http://127.0.0.1:1").output().expect("runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains(&format!("{name} is set")), "{error}");
+    }
+}
+
+#[test]
 fn the_manual_lists_every_translated_flag() {
     let (table, manual) =
         (include_str!("../../src/config/etcd/table.rs"), include_str!("../../../../docs/src/etcd-flags.md"));

@@ -178,7 +178,8 @@ async fn prepare(
     let init = Some(&first).filter(has_tools).map_or(&tools, |binary| &binary.path).clone();
     let flags = (flags, arguments.store_flag.clone());
     let stores = Stores::prepare(launcher.clone(), &ZONES, &first, &init, flags, simulated_disks).await?;
-    let closed_flag = if first.accepts("--close-new-keyspaces") { "" } else { "--closed" };
+    let closed_flag =
+        if first.accepts("--insecure") || first.accepts("--close-new-keyspaces") { "" } else { "--closed" };
     let recorder = Arc::new(Recorder::new());
     let programs = [first.path, binary.path.clone(), tools, init];
     let cli = Cli::new(launcher, programs, stores.addresses.clone(), Arc::clone(&recorder));

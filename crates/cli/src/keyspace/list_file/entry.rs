@@ -17,7 +17,7 @@ pub(crate) struct Entry {
     /// The entry's place in the file, such as `line 3`.
     pub(super) location: String,
     /// The settings that the entry has. The others take the values of the command's flags.
-    pub(super) values: Values,
+    pub(crate) values: Values,
 }
 
 /// The meaning of a CSV column or a JSON field.

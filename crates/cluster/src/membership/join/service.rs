@@ -1,13 +1,14 @@
 //! Serves `Membership.Join` on the peer listener. The caller is untrusted: the request is validated here, and few are handled at a time.
 //!
-//! A member can read every keyspace. So once the cluster has an admin, a join needs a credential: a certificate of a CA that is
+//! A member can read every keyspace. So a join needs a credential: a certificate of a CA that is
 //! trusted for peers only, a join token (`pontoon store token`), or a peer address that an operator has announced (`pontoon store add`,
-//! `etcdctl member add`). The store that is asked checks this before it proposes `AddStore`, so that command is the same in
-//! every version.
+//! `etcdctl member add`). Only a cluster without an admin may admit [other stores](UnannouncedJoins). The store that is asked
+//! checks this before it proposes `AddStore`, so that command is the same in every version.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -71,6 +72,18 @@ pub trait JoinAudit: fmt::Debug + Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<MetaReply, Status>>;
 }
 
+/// Decides which stores may join a cluster that has no admin, although they have no credential.
+pub trait UnannouncedJoins: fmt::Debug + Send + Sync + 'static {
+    /// Returns whether this store's flags list the address as that of a member.
+    fn is_listed(&self, peer_address: &str) -> bool;
+
+    /// Returns whether the caller on this connection may join, unless the cluster [has users](Self::has_users).
+    fn trusts(&self, connection: &ConnectionInfo) -> bool;
+
+    /// Returns whether etcd's authentication protects the cluster's data, which a new member would bypass.
+    fn has_users(&self) -> BoxFuture<'_, Result<bool, Status>>;
+}
+
 /// The gRPC service that admits new stores.
 #[derive(Debug)]
 pub struct MembershipService {
@@ -81,6 +94,8 @@ pub struct MembershipService {
     peer_tls: Option<ServerTls>,
     client_tls: Option<ServerTls>,
     audit: Option<Arc<dyn JoinAudit>>,
+    /// `None` lets every store join a cluster that has no admin.
+    unannounced: Option<Arc<dyn UnannouncedJoins>>,
     downtime: Downtime,
     awaited: AwaitedPeers,
 }
@@ -97,6 +112,7 @@ impl MembershipService {
             peer_tls: None,
             client_tls: None,
             audit: None,
+            unannounced: None,
             downtime: Downtime::new(None),
             awaited: AwaitedPeers::default(),
         }
@@ -113,6 +129,12 @@ impl MembershipService {
     #[must_use]
     pub fn audited_by(self, audit: Arc<dyn JoinAudit>) -> Self {
         Self { audit: Some(audit), ..self }
+    }
+
+    /// Restricts the joins without a credential while the cluster has no admin.
+    #[must_use]
+    pub fn without_admin(self, rules: Arc<dyn UnannouncedJoins>) -> Self {
+        Self { unannounced: Some(rules), ..self }
     }
 
     /// Lets a store with an empty data directory replace the member of the same name and address, once
@@ -138,13 +160,18 @@ impl MembershipService {
     async fn decide(
         &self,
         attempt: JoinAttempt,
-        has_peer_certificate: bool,
+        connection: Option<ConnectionInfo>,
         token: Option<OperatorToken>,
         features: u64,
     ) -> JoinReply {
         let request = &attempt.request;
-        let needs_no_token =
-            || has_peer_certificate || needs_no_certificate(&self.registry.borrow(), request);
+        let has_admin = || self.registry.borrow().operators.ask_for_login();
+        let has_peer_certificate = self.has_peer_certificate(connection.as_ref());
+        let rules = self.unannounced.as_ref().filter(|rules| !rules.is_listed(&request.peer_address));
+        let is_trusted =
+            AtomicBool::new(rules.zip(connection.as_ref()).is_none_or(|(rules, it)| rules.trusts(it)));
+        let is_expected = || has_peer_certificate || is_announced_or_known(&self.registry.borrow(), request);
+        let needs_no_token = || is_expected() || is_trusted.load(Ordering::Relaxed) && !has_admin();
         let admits = |token: &OperatorToken| {
             self.registry.borrow().credentials.admits_store(
                 token.id(),
@@ -164,7 +191,8 @@ impl MembershipService {
         let unauthorized = || {
             let cause = match token {
                 Some(_) => "the join token is unknown, expired, revoked or used",
-                None => "this cluster has an admin",
+                None if has_admin() => "this cluster has an admin",
+                None => "this cluster has etcd users, or accepts no stranger without --insecure",
             };
             let reason = format!(
                 "{cause}, so a new store needs a credential: announce it with `pontoon store add {}`, give it a join token \
@@ -196,6 +224,12 @@ impl MembershipService {
                 JoinOutcome::Retry,
                 "the registry cannot be changed now: it has no quorum".to_owned(),
             );
+        }
+        if let Some(rules) = rules.filter(|_| !is_expected() && !has_admin()) {
+            match rules.has_users().await {
+                Ok(has_users) => _ = is_trusted.fetch_and(!has_users, Ordering::Relaxed),
+                Err(status) => return answer(JoinOutcome::Retry, status.message().to_owned()),
+            }
         }
         if !is_authorized() {
             return unauthorized();
@@ -324,8 +358,8 @@ impl MembershipService {
     }
 }
 
-/// Whether a join is authorized without a peer certificate.
-fn needs_no_certificate(registry: &Registry, request: &JoinRequest) -> bool {
+/// Whether an operator has announced the joining store, or the registry already knows it.
+fn is_announced_or_known(registry: &Registry, request: &JoinRequest) -> bool {
     let is_announced = |store: &StoreRecord| {
         store.state() == StoreState::Reserved && store.peer_address == request.peer_address
     };
@@ -340,7 +374,7 @@ fn needs_no_certificate(registry: &Registry, request: &JoinRequest) -> bool {
     // and the store must receive that refusal in order to stop.
     let is_removed =
         || registry.removed.values().any(|gone| gone.lineage != 0 && gone.lineage == request.lineage);
-    !registry.operators.ask_for_login() || is_expected || is_removed()
+    is_expected || is_removed()
 }
 
 fn known(store: &StoreRecord) -> KnownStore {
@@ -350,14 +384,13 @@ fn known(store: &StoreRecord) -> KnownStore {
 #[tonic::async_trait]
 impl Membership for MembershipService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let connection = request.extensions().get::<ConnectionInfo>();
-        let has_peer_certificate = self.has_peer_certificate(connection);
-        let from = connection.and_then(|connection| connection.remote);
+        let connection = request.extensions().get::<ConnectionInfo>().cloned();
+        let from = connection.as_ref().and_then(|connection| connection.remote);
         let token =
             request.metadata().get(TOKEN_METADATA).and_then(|it| OperatorToken::parse(it.to_str().ok()?));
         let features =
             request.metadata().get(FEATURES_METADATA).and_then(|it| it.to_str().ok()?.parse().ok());
         let attempt = JoinAttempt { request: request.into_inner(), from };
-        Ok(Response::new(self.decide(attempt, has_peer_certificate, token, features.unwrap_or(0)).await))
+        Ok(Response::new(self.decide(attempt, connection, token, features.unwrap_or(0)).await))
     }
 }

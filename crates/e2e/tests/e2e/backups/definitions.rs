@@ -25,8 +25,8 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     admin.done(&["keyspace", "create", "closed", "--closed", "--replicas=2", "--watches=77", "--class=gold"]);
     // Give each keyspace one replica, so that the store that the backup command contacts lacks at least one
     // of them.
-    for name in ["slow", "users-only"] {
-        admin.done(&["keyspace", "create", name, "--replicas=1"]);
+    for (name, access) in [("slow", "--closed"), ("users-only", "--closed=false")] {
+        admin.done(&["keyspace", "create", name, "--replicas=1", access]);
     }
     put(&cluster, &admin, "closed", "secret").await;
     put(&cluster, &admin, "slow", &"x".repeat(1 << 20)).await;
@@ -68,6 +68,12 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
         assert_eq!(get(&other, &stranger, name).await, Err(Code::NotFound), "{name}");
     }
     assert_eq!(get(&other, &new_owner, "closed").await, Ok(1));
+    assert_eq!(
+        get(&other, &stranger, "users-only").await,
+        Err(Code::NotFound),
+        "a restored keyspace is closed"
+    );
+    new_admin.done(&["keyspace", "set", "users-only", "--closed=false"]);
     assert_eq!(get(&other, &stranger, "users-only").await, Err(Code::InvalidArgument), "it needs a login");
     assert_eq!(new_admin.done(&["restore", text(&dir)])["kept"], 5);
 

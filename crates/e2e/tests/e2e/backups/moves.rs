@@ -142,6 +142,9 @@ async fn a_tenant_takes_its_users_owners_and_definition_along() {
     source.refused(&args(text(&file), &[]), "nothing is fenced");
     target.done(&["keyspace", "delete", "neighbour", "--yes"]);
 
+    // The target has closed its copy, which would lock the tenant's users out.
+    source.refused(&args(text(&file), &[]), "--closed=false");
+    target.done(&["keyspace", "set", "a", "--closed=false"]);
     source.done(&args(text(&file), &[]));
     assert_eq!(target.definition("a"), source.definition("a"));
     assert!(

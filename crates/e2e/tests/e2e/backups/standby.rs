@@ -303,10 +303,10 @@ async fn operators_and_definitions_follow_before_any_promotion() {
     owner.refused(&["keyspace", "describe", "b"], "b");
 
     old.done(&["operator", "remove", "lee"]);
-    old.done(&["keyspace", "set", "closed", "--closed=false"]);
+    old.done(&["keyspace", "set", "closed", "--closed=false", "--leases=9"]);
     until(&leaver, &["keyspace", "list"], |is_done, _| !is_done).await;
-    until(&new, &["keyspace", "describe", "closed"], |_, it| it["name"] == "closed" && it["closed"] != true)
-        .await;
+    until(&new, &["keyspace", "describe", "closed"], |_, it| it["limits"]["leases"] == 9).await;
+    assert_eq!(new.definition("closed")[0], true, "only the standby's operators open a copy");
     // The standby notices a change of its own copy, and takes it back.
     new.done(&["keyspace", "set", "a", "--watches=5"]);
     until(&new, &["keyspace", "describe", "a"], |_, it| it["limits"] == old.definition("a")[2]).await;

@@ -159,7 +159,7 @@ async fn an_update_changes_exactly_its_fields_and_the_diagnosis_is_that_of_expla
     let created =
         LimitsClient::new(channel.clone()).create_within(scene.as_admin(older)).await.expect("created");
     assert!(created.into_inner().keyspace.and_then(|it| it.settings).is_some_and(|it| it.record_authors));
-    scene.json("keyspace set a --alias=old.svc");
+    scene.json("keyspace set a --alias=old.svc --closed=false");
 
     let mut client = KeyspacesClient::new(channel.clone());
     let definition = NewKeyspace {

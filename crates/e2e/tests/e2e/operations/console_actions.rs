@@ -56,11 +56,12 @@ async fn changes_are_authorized_confirmed_and_audited() {
     expect(400, post(port, "keyspace/create", &olga, &json!({"name": "Bad Name"})));
     expect(200, post(port, "keyspace/create", &olga, &create));
     expect(409, post(port, "keyspace/create", &olga, &create));
+    expect(200, post(port, "keyspace/create", &olga, &json!({"name": "shared", "closed": false})));
     let list = pontoon(&cluster, &olga, &["keyspace", "list"]);
     let access = |name: &str| {
         list.lines().find(|line| line.starts_with(name)).and_then(|line| line.split(' ').next_back())
     };
-    assert_eq!((access("shop "), access("default ")), (Some("closed"), Some("open")), "{list}");
+    assert_eq!((access("shop "), access("shared ")), (Some("closed"), Some("open")), "{list}");
     assert_eq!(
         expect(200, ask(port, "keyspaces?state=closed&search=shop", &olga))["rows"][0]["closed"],
         true
@@ -209,9 +210,8 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     assert_eq!(pontoon(&cluster, &admin, &["get", "a", "--keyspace=copy"]), "good\n");
     assert_eq!(expect(200, ask(port, "keyspace?keyspace=copy", &admin))["closed"], true);
     expect(409, post(port, "keyspace/restore", &olga, &restore));
-    // The backup records the keyspace `cafe` as open (public). After `cafe` is deleted and recreated as closed
-    // (private), a restored copy must be closed too: it follows the live keyspace of that name.
-    pontoon(&cluster, &admin, &["keyspace", "create", "cafe"]);
+    // The backup records the keyspace `cafe` as open. Its copies are closed, also after `cafe` is deleted and recreated.
+    pontoon(&cluster, &admin, &["keyspace", "create", "cafe", "--closed=false"]);
     pontoon(&cluster, &admin, &["put", "a", "old", "--keyspace=cafe"]);
     let restore = json!({"from": "cafe", "name": "cafe-open", "at": {"revision": 2}});
     retry("the restore", || async {
@@ -224,8 +224,8 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     pontoon(&cluster, &admin, &["keyspace", "create", "cafe", "--closed"]);
     let restore = json!({"from": "cafe", "name": "cafe-closed", "at": before});
     expect(200, run_job(port, "keyspace/restore", &olga, &restore).await);
-    for (name, closed) in [("cafe-open", false), ("cafe-closed", true)] {
-        assert_eq!(expect(200, ask(port, &format!("keyspace?keyspace={name}"), &admin))["closed"], closed);
+    for name in ["cafe-open", "cafe-closed"] {
+        assert_eq!(expect(200, ask(port, &format!("keyspace?keyspace={name}"), &admin))["closed"], true);
     }
 
     let (plan, apply) = ("keyspace/rewind/plan?keyspace=shop", "keyspace/rewind/apply");

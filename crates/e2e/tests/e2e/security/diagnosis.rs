@@ -250,19 +250,6 @@ fn the_console_fails_over_when_its_store_hangs(cluster: &Cluster) {
 }
 
 #[test]
-fn an_open_default_keyspace_is_reported_once_the_cluster_has_an_admin() {
-    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    let is_reported =
-        |cli: &Cli| cli.run(&["status", "--problems", "--output=json"]).contains("default-keyspace-open");
-    let anonymous = Cli::at(&cluster.endpoint(0));
-    assert!(!is_reported(&anonymous));
-    let admin = anonymous.add_admin();
-    assert!(is_reported(&admin));
-    admin.run(&["keyspace", "close", "default"]);
-    assert!(!is_reported(&admin));
-}
-
-#[test]
 fn a_viewer_gets_no_logs() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let viewer =

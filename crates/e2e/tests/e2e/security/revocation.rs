@@ -301,7 +301,7 @@ async fn the_fast_path_refuses_a_message_for_a_keyspace_that_was_closed_meanwhil
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let (anonymous, channel) = (Cli::at(&cluster.endpoint(0)), cluster.channel(0).await);
     let admin = anonymous.add_admin();
-    admin.run(&["keyspace", "create", "tenant-a"]);
+    admin.run(&["keyspace", "create", "tenant-a", "--closed=false"]);
     let mut kv = KvClient::new(channel.clone());
     kv.put(anonymous.request(put_request("k", "v"), "tenant-a")).await.expect("it is open");
     let (caller, mut calls) = ((&anonymous, "tenant-a"), Vec::new());

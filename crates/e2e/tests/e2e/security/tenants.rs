@@ -61,6 +61,7 @@ async fn a_closed_keyspace_serves_only_its_own_tenant() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
     let admin = pontoon(&cluster, "", &["operator", "add", "ann", "--role=admin"]);
     let run = |args: &[&str]| pontoon(&cluster, &admin, args);
+    run(&["keyspace", "set", "default", "--closed=false"]);
     // Each keyspace has one replica, so two of the three stores forward its requests.
     for tenant in ["tenant-a", "tenant-b"] {
         run(&["keyspace", "create", "--closed", "--replicas=1", tenant]);
@@ -162,7 +163,7 @@ async fn streams_end_when_their_client_loses_access() {
     let admin = pontoon(&cluster, "", &["operator", "add", "ann", "--role=admin"]);
     let run = |args: &[&str]| pontoon(&cluster, &admin, args);
     run(&["keyspace", "create", "--closed", "--replicas=1", "tenant-a"]);
-    run(&["keyspace", "create", "tenant-b"]);
+    run(&["keyspace", "create", "tenant-b", "--closed=false"]);
     let a = run(&["operator", "add", "alice", "--role=owner", "--owns=tenant-a"]);
     let own = |i| watch(&cluster, i, "tenant-a", &a);
     let of_all = |i| watch(&cluster, i, "tenant-b", "");

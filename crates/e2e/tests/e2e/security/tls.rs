@@ -240,7 +240,7 @@ async fn a_certificate_logs_its_owner_in_when_authentication_is_enabled() {
     }
     // A keyspace with one replica. The other two stores forward all calls, with the identity from the client's certificate.
     let made =
-        pontoon(&cluster, 0, &files, Some(&nobody), &["keyspace", "create", "tenant-a", "--replicas", "1"]);
+        pontoon(&cluster, 0, &files, Some(&root), &["keyspace", "create", "tenant-a", "--replicas", "1"]);
     assert!(made.status.success(), "{}", text(&made.stderr));
     users_of_a_tenant_come_by_any_store(&cluster, &files, &root, &alice, &nobody).await;
     // A client that forges a forwarded identity is authenticated neither as that user nor as itself.

@@ -15,6 +15,7 @@ use prost::Message as _;
 
 use super::AuditLog;
 use crate::access::audit::{self, Audited};
+use crate::access::default_keyspace::DefaultKeyspace;
 use crate::access::policy::lacks_first_admin;
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -22,11 +23,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: u64 = 40;
 
 impl AuditLog {
-    /// Adds an admin that logs in with client certificates of common name `name`, and makes the keyspace
-    /// `default` private. Does nothing if the cluster has or once had an admin. Retries until it succeeds.
-    pub async fn add_first_admin(&self, name: &str) {
+    /// Adds an admin that logs in with client certificates of common name `name`, and closes the keyspace
+    /// `default` if it is unused. Does nothing if the cluster has or once had an admin. Retries until it succeeds.
+    pub async fn add_first_admin(&self, name: &str, default: &DefaultKeyspace) {
         let mut failures = 0_u64;
-        while let Err(error) = self.try_first_admin(name).await {
+        while let Err(error) = self.try_first_admin(name, default).await {
             failures += 1;
             if failures.is_multiple_of(WARNING_INTERVAL) {
                 tracing::warn!(%error, "--initial-admin cannot be added yet; retrying");
@@ -35,7 +36,7 @@ impl AuditLog {
         }
     }
 
-    async fn try_first_admin(&self, name: &str) -> anyhow::Result<()> {
+    async fn try_first_admin(&self, name: &str, default: &DefaultKeyspace) -> anyhow::Result<()> {
         let (node, registry) = (&self.log.node, &self.log.registry);
         // Check the local registry first, so that a restart does not need a quorum.
         if !lacks_first_admin(&registry.borrow(), name) {
@@ -57,9 +58,9 @@ impl AuditLog {
         let operator =
             OperatorRecord { name, role: OperatorRole::Admin as i32, owns: Vec::new(), certificates };
         let put = PutOperator { operator: Some(operator), at_ms: now_ms(), ..PutOperator::default() };
-        for change in
-            [Change::PutOperator(put), Change::CloseGroup(CloseGroup { group: DEFAULT_GROUP.0, open: false })]
-        {
+        let close = Change::CloseGroup(CloseGroup { group: DEFAULT_GROUP.0, open: false });
+        let close = default.is_unused().await?.then_some(close);
+        for change in [Change::PutOperator(put)].into_iter().chain(close) {
             let reply = change_registry(node, change).await?;
             ensure!(reply.is_done(), reply.error);
         }

@@ -83,7 +83,6 @@ impl Sites {
             [
                 "--tls-client-auth",
                 "--initial-admin=admin",
-                "--close-new-keyspaces",
                 "--backup-interval=200ms",
                 "--max-request-bytes=1MiB",
             ]

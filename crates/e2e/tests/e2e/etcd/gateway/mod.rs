@@ -38,7 +38,7 @@ async fn answers_are_those_of_etcd() {
     let (etcd, store) = if records {
         (Some(Etcd::start().await), None)
     } else {
-        let store = Cluster::start_open(Open::Plaintext, 1, &[]);
+        let store = Cluster::start_open(Open::Plaintext, 1, &["--cors=*"]);
         store.leader(&[0]).await;
         (None, Some(store))
     };
@@ -187,8 +187,11 @@ async fn limits_and_deadlines_are_those_of_grpc(store: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_is_named_as_over_grpc() {
     let bound = pontoon_harness::free_ports(1)[0];
-    let store =
-        Cluster::start_open(Open::Plaintext, 1, &["--listen-client", &format!("127.0.0.1:{bound}=tenant")]);
+    let store = Cluster::start_open(
+        Open::Plaintext,
+        1,
+        &["--listen-client", &format!("127.0.0.1:{bound}=tenant"), "--host-whitelist=*"],
+    );
     store.leader(&[0]).await;
     store.cli(0).with_default_timeout().run(&["keyspace", "create", "tenant"]);
     let port = store.stores[0].client;

@@ -39,7 +39,14 @@ impl Container {
         run(Command::new("docker")
             .args(["run", "--detach", "--name", &this.0, &format!("--publish=127.0.0.1:{port}:2379")])
             .args(limits)
-            .args([&this.0, binary, "serve", "--data-dir=/data", "--listen-client=0.0.0.0:2379"]));
+            .args([
+                &this.0,
+                binary,
+                "serve",
+                "--data-dir=/data",
+                "--listen-client=0.0.0.0:2379",
+                "--insecure",
+            ]));
         this
     }
 
