@@ -226,13 +226,13 @@ pub struct ReplicaPosition {
 #[repr(i32)]
 pub enum StoreWarningKind {
     Unspecified = 0,
-    /// The admin API needs no login, and is reachable from other machines.
+    /// The admin API accepts changes from other machines without a login.
     AdminApiOpen = 1,
     /// Callers that are not stores can use the peer port.
     PeerPortOpen = 2,
     /// The same in a cluster that has an admin, whose logins the peer port then bypasses.
     PeerPortBypassesLogins = 3,
-    /// The keyspace `default` is open, although the cluster has an admin.
+    /// The keyspace `default` is open, although the cluster has an admin. Only stores of 0.4 send it; see `HealthResponse.open_keyspaces`.
     DefaultKeyspaceOpen = 4,
     /// The last admin token, a CA of the listeners, or a keyspace's certificate expires soon or has expired.
     AdminTokenExpires = 5,
@@ -2369,6 +2369,9 @@ pub struct HealthResponse {
     /// for owners, and from stores before 0.4.0.
     #[prost(message, optional, tag = "90")]
     pub silent_keyspaces: ::core::option::Option<GroupSample>,
+    /// The keyspaces that are open although the cluster has an admin. Absent for owners, and from stores before 0.5.0.
+    #[prost(message, optional, tag = "240")]
+    pub open_keyspaces: ::core::option::Option<GroupSample>,
 }
 /// A keyspace that may be a shard, and is not handled with its parent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
