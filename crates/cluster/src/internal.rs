@@ -5,7 +5,7 @@ pub use crate::diagnosis::facts::{listed, time};
 pub use crate::diagnosis::kind::ProblemKind;
 pub use crate::diagnosis::security::warning_line;
 pub use crate::diagnosis::silence::silent_keyspaces;
-pub use crate::operator_token::token_with_id;
+pub use crate::operator_token::{NO_ADMIN_METADATA, token_with_id};
 pub use crate::placement::fitness::{Unfit, unfitness};
 pub use crate::placement::rejoin::begin_through as begin_rejoin_through;
 pub use crate::recovery::online::{begin_recovery, plan_recovery};

@@ -6,6 +6,9 @@ use ring::digest::{SHA256, digest};
 
 use crate::random::{random_id, random_u64};
 
+/// The metadata key of a refusal that no login can avoid, because the cluster has no admin and the caller is remote.
+pub const NO_ADMIN_METADATA: &str = "pontoon-no-admin";
+
 /// The prefix that makes an operator's login token recognizable wherever it appears.
 const PREFIX: &str = "ptn_";
 const ID_DIGITS: usize = 16;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use pontoon_cluster::OperatorToken;
+use pontoon_cluster::internal::NO_ADMIN_METADATA;
 use pontoon_etcd_file::{EtcdFile, FileError};
 use pontoon_kv::internal::{Departure, Ownership};
 use pontoon_node::meta::{AUDIT_NAME, KEYSPACE_CERTIFICATES_MAX};
@@ -172,6 +173,9 @@ impl SnapshotStream {
         let response = KeyspacesClient::new(store.channel.clone()).save(request).await;
         let stream = match response.and_then(require_current) {
             Ok(stream) => stream.into_inner(),
+            Err(status) if status.metadata().contains_key(NO_ADMIN_METADATA) => {
+                return Err(store.refusal(&status));
+            }
             Err(status) if status.code() == Code::PermissionDenied => {
                 let fallback = Self::as_client(name, SnapshotFormat::Pontoon, user, session).await;
                 return fallback.with_context(|| status.message().to_owned());

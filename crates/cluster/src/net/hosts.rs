@@ -40,20 +40,40 @@ pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
         return is_short_name_ambiguous(registry, &host).then_some(HostMeaning::Ambiguous);
     }
     let label = keyspace_of_host(&host).filter(|label| registry.group_named(label).is_none())?;
-    // Matches a store's host name followed by a DNS search domain, such as
-    // `pontoon-0.pontoon-peers.NAMESPACE.svc`.
-    let extends = |own: &str| {
+    let is_cluster = extends_store_host(registry, &host)
+        || is_service(label, &host) && !registry.is_tenant_host(&host)
+        || is_presumed_default(registry, &host);
+    is_cluster.then_some(HostMeaning::Cluster)
+}
+
+/// Matches a store's host name followed by a DNS search domain, such as `pontoon-0.pontoon-peers.NAMESPACE.svc`.
+fn extends_store_host(registry: &Registry, host: &str) -> bool {
+    registry.store_hosts().any(|own| {
         own.contains('.')
             && host.strip_prefix(&own.to_ascii_lowercase()).is_some_and(|rest| rest.starts_with('.'))
-    };
-    // The clients of a mistyped or deleted tenant must not reach `default`. So only two kinds of names select it: that of a
-    // Service, such as `etcd.NAMESPACE.svc`, and any name in a cluster without tenants.
-    let is_service = SERVICE_NAMES.contains(&label) && host.split('.').nth(2) == Some("svc");
-    let means_default = || {
-        (is_service || registry.has_only_default() && registry.knows_all_former_names())
-            && !registry.is_tenant_host(&host)
-    };
-    (registry.store_hosts().any(extends) || means_default()).then_some(HostMeaning::Cluster)
+    })
+}
+
+/// Matches the name of a Service in front of all stores, such as `etcd.NAMESPACE.svc`.
+fn is_service(label: &str, host: &str) -> bool {
+    SERVICE_NAMES.contains(&label) && host.split('.').nth(2) == Some("svc")
+}
+
+/// Returns whether a host name means `default` only because the cluster has no other keyspace. Its first label would otherwise
+/// select one, so that the clients of a mistyped or deleted tenant get an error.
+#[must_use]
+pub fn is_presumed_default(registry: &Registry, host: &str) -> bool {
+    if keyspace_of_host(host).is_none() || !registry.has_only_default() {
+        return false;
+    }
+    let host = canonical_host(host);
+    keyspace_of_host(&host)
+        .is_some_and(|label| registry.group_named(label).is_none() && !is_service(label, &host))
+        && registry.knows_all_former_names()
+        && !registry.is_tenant_host(&host)
+        && registry.groups.aliased(&host).is_none()
+        && !registry.is_store_host(&host)
+        && !extends_store_host(registry, &host)
 }
 
 /// Returns whether a host name without a dot may be meant for a keyspace, as the name of a tenant's Service is.

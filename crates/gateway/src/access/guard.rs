@@ -32,6 +32,7 @@ use crate::access::authors;
 use crate::access::callers::{Caller, bad_token, remove_tokens, token};
 use crate::access::changes::{Changes, remote, set_caller};
 use crate::access::grant::Grant;
+use crate::access::hosts::presumes_default;
 use crate::access::policy::{LOGIN, Policy, Refusal, lacks_first_admin};
 use crate::access::private_keyspaces::EnteredByRole;
 use crate::access::rights::{METRICS, MinRole, Owners, Right};
@@ -432,6 +433,9 @@ impl Guard {
             && !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
         {
             Box::pin(shared.await_first_admin()).await?;
+        }
+        if is_for_keyspace && presumes_default(&head, &policy.registry()) {
+            Box::pin(shared.lookups.catch_up()).await?;
         }
         let (is_current, decided_by) =
             (shared.is_current.load(Ordering::Relaxed), Arc::downgrade(&policy.registry.borrow()));

@@ -1,9 +1,10 @@
 //! Resolves a request's host names against the registry, once, so that authorization and execution see the same keyspace.
 
 use http::Request;
-use pontoon_cluster::hosts::{is_ambiguous, meaning};
-use pontoon_kv::keyspace::{AnyAddress, DialledHost, HostMeaning, keyspace_of_host};
+use pontoon_cluster::hosts::{is_ambiguous, is_presumed_default, meaning};
+use pontoon_kv::keyspace::{AnyAddress, BoundKeyspace, DialledHost, HostMeaning, keyspace_of_host};
 use pontoon_node::meta::Registry;
+use pontoon_proto::metadata::KEYSPACE;
 use pontoon_tls::ConnectionInfo;
 use pontoon_tls::internal::ListedHosts;
 
@@ -14,6 +15,14 @@ pub(crate) fn keyspace(registry: &Registry, host: &str) -> Option<String> {
         Some(HostMeaning::Keyspace(name)) => Some(name.to_string()),
         None => keyspace_of_host(host).map(str::to_ascii_lowercase),
     }
+}
+
+/// Returns whether a request goes to `default` only because the registry has no other keyspace. A stale registry would then
+/// send the clients of the first tenant there.
+pub(crate) fn presumes_default(head: &Request<()>, registry: &Registry) -> bool {
+    !head.headers().contains_key(KEYSPACE)
+        && head.extensions().get::<BoundKeyspace>().is_none()
+        && head.extensions().get().is_some_and(|DialledHost(host)| is_presumed_default(registry, host.host()))
 }
 
 /// Returns whether the holder of a keyspace's certificate has dialled a name of the whole cluster, such as a load balancer's.

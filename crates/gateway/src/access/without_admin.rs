@@ -15,10 +15,12 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use http::Request;
 use pontoon_cluster::UnannouncedJoins;
+use pontoon_cluster::internal::NO_ADMIN_METADATA;
 use pontoon_kv::EtcdError;
 use pontoon_kv::keyspace::{DEFAULT_KEYSPACE, with_name};
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 use crate::access::callers::{Caller, TOKEN_METADATA, token};
 use crate::access::default_keyspace::DefaultKeyspace;
@@ -112,10 +114,12 @@ impl WithoutAdmin {
             }
             true => Err(refusal("the etcd user root of the keyspace default", "")),
             false if is_trusted => Ok(None),
-            false => Err(refusal(
-                "a caller on a loopback address",
-                "; or allow every caller with --insecure (PONTOON_INSECURE=true)",
-            )),
+            false => {
+                let alternative = "; or allow every caller with --insecure (PONTOON_INSECURE=true)";
+                let mut status = refusal("a caller on a loopback address", alternative);
+                status.metadata_mut().insert(NO_ADMIN_METADATA, MetadataValue::from_static("true"));
+                Err(status)
+            }
         }
     }
 }

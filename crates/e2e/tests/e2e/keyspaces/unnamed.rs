@@ -45,6 +45,27 @@ async fn an_ambiguous_or_former_host_name_is_an_error() {
     assert_hosts(&cluster, &["other", "etcd.other.svc", "other.corp.example"], &former).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_has_missed_the_first_tenant_does_not_send_its_clients_to_default() {
+    let cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
+    assert_hosts(&cluster, &["localhost"], &[]).await;
+    cluster.signal(0, "STOP");
+    let list = cluster.beside("tenants");
+    std::fs::write(&list, "bank").expect("written");
+    cluster.run_until(1, &["keyspace", "create", "--from", list.to_str().expect("UTF-8")], |it| it.is_some());
+    let resume = async {
+        // Let the request reach the store's socket first. A later one could only make the test pass.
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        cluster.signal(0, "CONT");
+    };
+    let (written, ()) = tokio::join!(put(&cluster, "bank.db.example"), resume);
+    assert_eq!(
+        cluster.range(1, "k", false).await.kvs[0].version,
+        1,
+        "default has only the first write: {written:?}"
+    );
+}
+
 #[test]
 fn an_owner_reaches_its_only_keyspace_and_never_default() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);

@@ -124,12 +124,13 @@ async fn without_an_admin_a_remote_caller_only_inspects_the_cluster() {
     let remote = ca.cli(&cluster.endpoint(0));
     remote.run(&["put", "k", "v"]);
     remote.run(&["status"]);
-    let bundle = cluster.beside("bundle.tar").display().to_string();
+    let [backup, bundle] = ["backup", "bundle.tar"].map(|name| cluster.beside(name).display().to_string());
     for command in [
         &["operator", "add", "me", "--role=admin"][..],
         &["keyspace", "create", "mine"],
         &["log", "create", "mine"],
         &["store", "add", "127.0.0.1:1"],
+        &["backup", &backup],
     ] {
         let error = remote.fail(command);
         assert!(error.contains("has no admin") && error.contains("PONTOON_INSECURE"), "{command:?}: {error}");
