@@ -43,6 +43,7 @@ mod logs;
 mod maintenance;
 mod members;
 mod memory;
+mod name_positions;
 mod operators;
 mod owners;
 mod permits;

@@ -56,13 +56,22 @@ impl DisasterRecovery for AdminService {
         Ok(Response::new(response))
     }
 
+    async fn describe_position(
+        &self,
+        request: Request<api::DescribePositionRequest>,
+    ) -> Result<Response<api::DescribePositionResponse>, Status> {
+        self.keyspace_position(request).await.map(Response::new)
+    }
+
     async fn list_revocations(
         &self,
-        _: Request<api::ListRevocationsRequest>,
+        request: Request<api::ListRevocationsRequest>,
     ) -> Result<Response<api::ListRevocationsResponse>, Status> {
         self.catch_up().await;
+        let (registry, with_removed_access) = (self.registry(), request.get_ref().with_removed_access);
         Ok(Response::new(api::ListRevocationsResponse {
-            certificates: self.registry().orphaned_revocations(),
+            certificates: registry.orphaned_revocations(),
+            removed_access: if with_removed_access { registry.removed_access() } else { Vec::new() },
         }))
     }
 
@@ -70,7 +79,8 @@ impl DisasterRecovery for AdminService {
         &self,
         request: Request<api::AddRevocationsRequest>,
     ) -> Result<Response<api::AddRevocationsResponse>, Status> {
-        self.change_restores(RestoreCommand::revoke(request.into_inner().certificates)).await
+        let api::AddRevocationsRequest { certificates, removed_access } = request.into_inner();
+        self.change_restores(RestoreCommand::revoke(certificates, removed_access)).await
     }
 
     async fn promote(

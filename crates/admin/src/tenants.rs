@@ -3,7 +3,9 @@
 use pontoon_cluster::internal::change_batch;
 use pontoon_node::meta::internal::{Batch, Tenants, parent_name};
 use pontoon_node::meta::meta_command::Change;
-use pontoon_node::meta::{ClusterVersion, GroupRecord, MetaReply, PutCertificates, Registry, Retirement};
+use pontoon_node::meta::{
+    ClusterVersion, DEFAULT_GROUP, GroupRecord, MetaReply, PutCertificates, Registry, Retirement,
+};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_server::Admin as _;
 use tonic::Status;
@@ -61,6 +63,9 @@ impl AdminService {
         let registry = self.registry();
         let record = registry.groups.get(&group).filter(|record| with_shards && record.name == name);
         let shards = record.map(|record| Tenants(&registry).shards(record)).unwrap_or_default();
+        let named =
+            registry.group_named(name).filter(|record| record.group == group && record.id() != DEFAULT_GROUP);
+        self.release_names(named.into_iter().chain(shards.iter().copied())).await?;
         let reply = self.change_all(Tenants(&registry).deletion(name, group, &shards, retirement)).await?;
         Ok((reply, shards.into_iter().map(|shard| shard.name.clone()).collect()))
     }

@@ -29,7 +29,7 @@ use crate::operators::read_operators;
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::check_key;
 use crate::reader::survey::check_copy;
-use crate::session::{Channel, Retry, Session, is_denied, require_current};
+use crate::session::{Channel, Retry, Session, Store, is_denied, require_current};
 use crate::snapshot::definition;
 use crate::{Catalogue, SavedGroup, histories, now_ms};
 
@@ -93,7 +93,10 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     for (n, group) in groups.iter().enumerate() {
         progress.at(n as u64, groups.len() as u64, "keyspaces");
         let (piece, length) = match earlier.remove(&group.id) {
-            Some(copy) if check_copy(&bucket, group, copy).await.is_ok() => {
+            Some(copy)
+                if is_unchanged(group, &copy.0, session).await
+                    && check_copy(&bucket, group, copy).await.is_ok() =>
+            {
                 kept += 1;
                 copy
             }
@@ -135,7 +138,8 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     // times before the catalogue's, and must accept every time that `backup list` shows.
     let (name, catalogue) = (Catalogue::object(first_ms), build_catalogue(saved, session).await?);
     let revoked = session.with_failover(async |store| definition::orphaned_revocations(&store).await).await?;
-    let catalogue = catalogue.to_bytes_with(&Extras { revoked, ..Extras::default() });
+    let lineages = session.lineages().await?;
+    let catalogue = catalogue.to_bytes_with(&Extras { revoked, lineages, ..Extras::default() });
     session.failures.around_async(DriverStep::WriteManifest, bucket.put(&name, catalogue.into())).await?;
     Ok(report)
 }
@@ -173,6 +177,19 @@ async fn open_history(root: &Bucket, cluster: &str) -> anyhow::Result<Bucket> {
         }
         _ => refuse("it holds a continuous backup, or several backups"),
     }
+}
+
+/// Whether a keyspace has had no write since an interrupted run saved `piece`. A backup must have every write that preceded the
+/// run which completes it, so any other group is saved again.
+async fn is_unchanged(group: &SavedGroup, piece: &piece::Piece, session: &Session) -> bool {
+    let look = async |store: Store| store.look(&group.name).await;
+    !group.is_log
+        && session
+            .with_failover(look)
+            .await
+            .ok()
+            .flatten()
+            .is_some_and(|it| (it.id, it.revision) == (group.id, piece.revision))
 }
 
 /// Lists the cluster's keyspaces and logs with their definitions.

@@ -54,6 +54,8 @@ pub(crate) struct KeyspaceCopy {
     batch: Option<Replay>,
     /// The time for which a request is repeated.
     patience: Duration,
+    /// Whether the data continues the history of the name's former keyspace.
+    continues_history: bool,
 }
 
 /// Returns one request with the effect of `first`, and then of the incremental piece `next`.
@@ -80,6 +82,7 @@ impl KeyspaceCopy {
             restore: found.restore?,
             batch: None,
             patience: Duration::ZERO,
+            continues_history: false,
         })
     }
 
@@ -89,6 +92,11 @@ impl KeyspaceCopy {
     /// because its leases and users may be older than those that another writer has sent meanwhile.
     pub(crate) fn retrying_for(self, patience: Duration) -> Self {
         Self { patience, ..self }
+    }
+
+    /// Vouches that the data has every write of the name's former keyspace, so that the copy keeps its revisions and history.
+    pub(crate) fn continuing_history(self, continues_history: bool) -> Self {
+        Self { continues_history, ..self }
     }
 
     /// Finds a keyspace, and returns it as a copy if it takes pieces.
@@ -323,7 +331,8 @@ impl KeyspaceCopy {
             self.send(Replay { compact_revision: 0, ..Replay::default() }).await?;
         }
         let UnfinishedRestore { pieces, revision, .. } = self.restore;
-        let open = async |copy: &Self| copy.client().open(copy.request(OpenRequest { pieces })?).await;
+        let request = OpenRequest { pieces, continues_history: self.continues_history };
+        let open = async |copy: &Self| copy.client().open(copy.request(request)?).await;
         Ok(self.call(open).await?.unwrap_or_else(|| OpenResponse { revision, ..OpenResponse::default() }))
     }
 }

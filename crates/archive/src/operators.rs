@@ -1,8 +1,8 @@
 //! Copies operators and their tokens through the admin API: for a restore, a move, an import that replaces its keyspace, and the
 //! promotion of a standby whose registry cannot mirror them. An owner's rights name groups by id, and a copy has another id.
 //!
-//! Once an admin exists, every caller must log in. Admins are therefore added with a lower role first. Then the admin whose
-//! token the caller uses, if any, is promoted before the others. Owners are added last, after their keyspaces and logs exist.
+//! Once an admin exists, every caller must log in. The admin whose token the caller uses is therefore added first. Owners are added
+//! last, after their keyspaces and logs exist. An existing operator keeps its role and credentials, which may have been reduced.
 
 use std::collections::HashMap;
 
@@ -53,6 +53,7 @@ async fn read_operators_at(store: &Store) -> Result<Option<Operators>, Status> {
 }
 
 /// The operators (accounts of the admin API) of a backup or of another cluster.
+#[derive(Default)]
 pub(crate) struct OperatorCopy {
     operators: Operators,
     /// The name of the admin in the backup whose token the caller uses, if any.
@@ -70,13 +71,25 @@ fn role(record: &OperatorRecord) -> OperatorRole {
 }
 
 impl OperatorCopy {
+    /// `needs_login` says that the saved cluster had an admin. `live` are the target's operators.
+    ///
     /// # Errors
-    /// Restoring the saved admins would lock the caller out: it has none of their tokens, and the cluster has no admin yet.
-    pub(crate) async fn new(operators: Operators, session: &Session) -> anyhow::Result<Self> {
+    /// The restored cluster would lock the caller out, or require no login: the caller has no token of a restored admin, and the
+    /// cluster has no admin yet.
+    pub(crate) async fn new(
+        operators: Operators,
+        needs_login: bool,
+        live: &Operators,
+        session: &Session,
+    ) -> anyhow::Result<Self> {
         let token = session.token_id.and_then(|id| operators.tokens.get(&id));
-        let owner = token.and_then(|token| operators.by_name.get(&token.operator));
-        let own = owner.filter(|owner| owner.role() == Role::Admin).map(|owner| owner.name.clone());
-        if operators.ask_for_login() && own.is_none() && !has_admin(session).await? {
+        let owner = token
+            .filter(|token| token.is_good(crate::now_ms()))
+            .and_then(|token| operators.by_name.get(&token.operator));
+        let own =
+            owner.filter(|owner| owner.role() == Role::Admin && !live.by_name.contains_key(&owner.name));
+        let own = own.map(|owner| owner.name.clone());
+        if needs_login && own.is_none() && !has_admin(session).await? {
             return Err(UsageError::new(
                 "the backup has admins, so the restored cluster requires a login; give the token of one of them with \
                  --token-file, add an admin first (`pontoon operator add NAME --role admin`), or skip the operators with \
@@ -108,33 +121,23 @@ impl OperatorCopy {
             OperatorsClient::new(channel).list_operators(ListOperatorsRequest {}).await
         });
         let existing = listed.await?.operators;
-        let mut admins = Vec::new();
-        for record in self.operators.by_name.values().filter(|record| record.role() != Role::Owner) {
-            let role = role(record);
-            if let Some(existing) = existing.iter().find(|o| o.name == record.name && o.role() == role) {
-                // Leave an existing operator's tokens unchanged: adding those from the backup could revive
-                // one that this cluster has revoked.
-                let mut saved =
-                    self.operators.tokens.iter().filter(|(_, token)| token.operator == record.name);
-                if saved.any(|(id, _)| existing.tokens.iter().all(|token| token.id != *id))
-                    || existing.certificates != record.certificates
-                {
-                    session.note(&format!(
-                        "warning: the operator {} exists already, and keeps its own tokens and certificates instead of the saved ones",
-                        record.name
-                    ));
-                }
+        let mut records: Vec<_> =
+            self.operators.by_name.values().filter(|record| record.role() != Role::Owner).collect();
+        records.sort_by_key(|record| Some(&record.name) != self.own.as_ref());
+        for record in records {
+            let Some(existing) = existing.iter().find(|it| it.name == record.name) else {
+                self.add(record, request(record, role(record)), session).await?;
                 continue;
+            };
+            let mut saved = self.operators.tokens.iter().filter(|(_, token)| token.operator == record.name);
+            if saved.any(|(id, _)| existing.tokens.iter().all(|token| token.id != *id))
+                || (existing.role(), &existing.certificates) != (role(record), &record.certificates)
+            {
+                session.note(&format!(
+                    "warning: the operator {} exists already, and keeps its own tokens and certificates, and its role",
+                    record.name
+                ));
             }
-            let first = if role == OperatorRole::Admin { OperatorRole::Operator } else { role };
-            if self.add(record, request(record, first), session).await? && role == OperatorRole::Admin {
-                admins.push(record);
-            }
-        }
-        admins.sort_by_key(|record| Some(&record.name) != self.own.as_ref());
-        for record in admins {
-            let request = AddOperatorRequest { replace: true, ..request(record, OperatorRole::Admin) };
-            send(request, session).await?;
         }
         Ok(())
     }
@@ -172,7 +175,7 @@ impl OperatorCopy {
                     Err(Error::Rejected { code: Code::AlreadyExists, .. }) => session.note(&format!(
                         "warning: the operator {name} exists already, and keeps its rights; check them with `pontoon operator list`"
                     )),
-                    added => _ = added?,
+                    added => added?,
                 }
             }
         }
@@ -193,25 +196,34 @@ impl OperatorCopy {
         own.by_name.get(&record.name).is_some_and(|it| shares_token || shares_certificate(it))
     }
 
-    /// Adds an operator with its tokens. Returns `false` if it is skipped because it has no way to log in.
+    /// Adds an operator with its tokens, unless it has no way to log in.
     async fn add(
         &self,
         record: &OperatorRecord,
         request: AddOperatorRequest,
         session: &Session,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<()> {
         let now_ms = crate::now_ms();
-        let own =
-            self.operators.tokens.iter().filter(|(_, t)| t.operator == record.name && t.is_good(now_ms));
-        let mut tokens =
-            own.map(|(id, t)| NewToken { id: *id, sha256: t.sha256.clone().into(), ends_ms: t.ends_ms });
+        let mut own: Vec<_> = self
+            .operators
+            .tokens
+            .iter()
+            .filter(|(_, t)| t.operator == record.name && t.is_good(now_ms))
+            .collect();
+        // The caller needs its own token from the next call on.
+        own.sort_by_key(|(id, _)| Some(**id) != session.token_id);
+        let mut tokens = own.into_iter().map(|(id, t)| NewToken {
+            id: *id,
+            sha256: t.sha256.clone().into(),
+            ends_ms: t.ends_ms,
+        });
         let request = AddOperatorRequest { token: tokens.next(), ..request };
         if request.token.is_none() && request.certificates.is_empty() {
             session.note(&format!(
                 "the operator {} is left out: it has no valid token and no certificate",
                 record.name
             ));
-            return Ok(false);
+            return Ok(());
         }
         send(request, session).await?;
         for token in tokens {
@@ -222,7 +234,7 @@ impl OperatorCopy {
                 })
                 .await?;
         }
-        Ok(true)
+        Ok(())
     }
 }
 

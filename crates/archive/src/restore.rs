@@ -1,13 +1,11 @@
 //! Restores a backup of any format into a cluster that has none of its groups.
 //!
-//! A restore may be killed at any point and run again. An existing keyspace counts as restored if the registry records that it
-//! was restored from the same data, or if it has the saved keys and users at the saved revision. The same holds for a log with
-//! the saved entries. Any other group of the same name is left unchanged and reported.
+//! A restore may be killed at any point and run again, and it overwrites nothing. `existing.rs` decides whether an existing
+//! keyspace counts as restored. A log does if it has the saved entries. Any other group of the same name is left
+//! unchanged and reported.
 
-use anyhow::{Context as _, bail};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_cluster::{UsageError, one_line};
-use pontoon_kv::archive::{Contents, ContentsHasher};
 use pontoon_kv::internal::Ownership;
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
@@ -20,17 +18,19 @@ use crate::error::Error;
 use crate::format::SAFE_BUMP;
 use crate::format::catalogue::GroupKind;
 use crate::loader::definition::Definer;
-use crate::operators::{OperatorCopy, has_admin};
+use crate::operators::OperatorCopy;
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::{Data, Query, Selection, select};
 use crate::session::Session;
 use crate::snapshot::definition::{KeyspaceSpec, Overrides};
-use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::{Scratch, Source};
 use crate::{SavedGroup, Until, format_time, now_ms};
-use keyspace::{Attempt, RestoredKeyspace, RevisionBump, TRANSFERS, create_empty, fingerprint, restore_from};
+use access::RemovedAccess;
+use keyspace::{Attempt, RestoredKeyspace, RevisionBump, create_empty, fingerprint, restore_from};
 use other_owners::OtherOwners;
 
+mod access;
+mod existing;
 pub(crate) mod keyspace;
 pub(crate) mod log;
 mod other_owners;
@@ -52,7 +52,8 @@ pub struct RestoreMode {
     /// Checks the backup and the cluster, reports what would be restored, and changes nothing.
     pub dry_run: bool,
     /// The change of each keyspace's revision. By default a keyspace that is restored under its saved name gets at least
-    /// [`RevisionBump::SAFE`], because its clients may have seen later writes. A copy under another name keeps its revisions.
+    /// [`RevisionBump::SAFE`], because its clients may have seen later writes. A copy under another name keeps its revisions,
+    /// unless an earlier keyspace has used that name. An explicit bump of 0 says that the data has all writes of that keyspace.
     pub bump: Option<RevisionBump>,
     /// Lets a copy under another name accept the original's client certificates and CAs. Revoking one then revokes it for both.
     pub with_credentials: bool,
@@ -61,6 +62,12 @@ pub struct RestoreMode {
 }
 
 impl RestoreMode {
+    /// Returns the parameters of a load with this change of the revision.
+    fn attempt(self, bump: RevisionBump) -> Attempt {
+        let continues_history = self.bump.is_some_and(|it| it.bump_revision == 0 && !it.mark_compacted);
+        Attempt { continues_history, ..Attempt::new(bump, None) }
+    }
+
     /// Returns the keyspace to create from a saved definition, and the change of its revision. `replacing` is the default for a
     /// keyspace that may replace its original. `parent` is the keyspace with which a shard is restored.
     fn resolve(
@@ -108,9 +115,6 @@ pub struct RestoreOptions {
     pub without_operators: bool,
     /// Restores closed (private) keyspaces as open.
     pub open: bool,
-    /// Restores all keyspaces as closed (private), for example because the caller knows that one was closed
-    /// after the backup. [`Self::open`] takes precedence.
-    pub close: bool,
     /// `NAME:PASSWORD`, for comparing an existing keyspace with the backup if it has authentication enabled.
     /// An admin needs none.
     pub user: Option<String>,
@@ -129,8 +133,8 @@ pub struct RestoreReport {
     pub keyspaces: usize,
     /// The number of restored logs.
     pub logs: usize,
-    /// The number of groups that were left as they were, because an earlier, interrupted run had already
-    /// restored them.
+    /// The number of groups that were left as they were, because they have the saved data, or an interrupted run has restored
+    /// them.
     pub kept: usize,
     /// Keyspaces and logs for which the backup has no data. They are not created.
     pub empty: Vec<String>,
@@ -182,6 +186,13 @@ pub struct Reached {
     pub bumped_revision: Option<i64>,
     /// Whether the group was left as it is, because it was restored already.
     pub kept: bool,
+    /// Whether a kept keyspace may have writes that the backup lacks: an interrupted run has restored it, or it is `default`, and
+    /// was blank in the backup of another cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_later_writes: bool,
+    /// Whether the registry records the keyspace as the work of this restore.
+    #[serde(skip)]
+    is_recorded: bool,
     /// A time by which the restored revision was committed, in RFC 3339.
     pub time: String,
     /// Set if a restore to a time may have stopped too early because commit times are missing. The revisions
@@ -195,34 +206,19 @@ impl Reached {
     fn new(group: &SavedGroup, name: &str, data: &Data, kept: bool) -> Self {
         let ((revision, time), uncertain_until) = (data.position(), data.uncertain_until());
         let (kind, name, closed) = (GroupKind::of(group), name.to_owned(), group.is_closed);
-        Self { kind, name, revision, bumped_revision: None, kept, time, uncertain_until, closed }
+        Self {
+            kind,
+            name,
+            revision,
+            bumped_revision: None,
+            kept,
+            keeps_later_writes: false,
+            is_recorded: false,
+            time,
+            uncertain_until,
+            closed,
+        }
     }
-}
-
-/// Makes sure that no closed (private) keyspace is restored as public, unless `--open` asks for it.
-async fn check_access(
-    backup: &mut Selection,
-    open: bool,
-    gets_admin: bool,
-    session: &Session,
-) -> anyhow::Result<()> {
-    if open {
-        backup.groups.iter_mut().for_each(|(group, _)| group.is_closed = false);
-    }
-    if gets_admin || backup.groups.iter().all(|(group, _)| !group.is_closed) || has_admin(session).await? {
-        return Ok(());
-    }
-    if backup.groups.len() > 1 && backup.groups.iter().any(|(group, _)| group.name == AUDIT_NAME) {
-        session.note("the audit log is left out: this cluster has no admin, so it cannot be closed");
-        backup.groups.retain(|(group, _)| group.name != AUDIT_NAME);
-    }
-    let Some((closed, _)) = backup.groups.iter().find(|(group, _)| group.is_closed) else { return Ok(()) };
-    Err(UsageError::new(format!(
-        "the keyspace {} was closed, and this cluster has no admin to enforce that; add one first (`pontoon operator add NAME --role \
-         admin`), or restore closed keyspaces as open with --open",
-        closed.name
-    ))
-    .into())
 }
 
 /// Returns an unused name under which to restore the backup's audit log, because the new cluster has an audit
@@ -373,10 +369,15 @@ async fn run(
     let mut backup = select_for(session, from, query).await?;
     let names = (args.keyspace.as_deref(), args.rename.as_deref().or(args.keyspace.as_deref()));
     let moved = check_omissions(&mut backup, args.at, names, mode.dry_run, session).await?;
-    let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
-    let operators = OperatorCopy::new(operators.unwrap_or_default(), session).await?;
-    backup.groups.iter_mut().for_each(|(group, _)| group.is_closed |= args.close && !group.is_log);
-    check_access(&mut backup, args.open, operators.has_admin(), session).await?;
+    let removed = RemovedAccess::read(session).await?;
+    let with_operators = args.keyspace.is_none() && !args.without_operators;
+    let operators = if with_operators { removed.operators(&backup).await? } else { OperatorCopy::default() };
+    if args.open {
+        backup.groups.iter_mut().for_each(|(group, _)| group.is_closed = false);
+    } else {
+        removed.keep_all_closed(&mut backup);
+    }
+    access::check_closed(&mut backup, operators.has_admin(), session).await?;
     let total = backup.groups.len();
     if args.keyspace.is_none() {
         let history = backup.history.as_ref().map(|name| format!("history {name} of ")).unwrap_or_default();
@@ -436,7 +437,12 @@ async fn run(
             }
             anyhow::Ok(reached)
         };
-        match session.failures.around_async(DriverStep::RestoreGroup, restored).await {
+        let restored = session.failures.around_async(DriverStep::RestoreGroup, restored).await;
+        // In the saved cluster, the writes to a `default` that was blank have followed the backup.
+        let is_outdated = |it: &Reached| backup.is_own && it.keeps_later_writes && !it.is_recorded;
+        match restored.and_then(|it| {
+            if is_outdated(&it) { Err(anyhow::anyhow!(existing::differs(&name))) } else { Ok(it) }
+        }) {
             // Each further group would wait for the same timeout if the whole cluster is unavailable.
             Err(error) if args.keyspace.is_some() || session.lineages().await.is_err() => Err(error.context(
                 format!("{noun} {}: not everything is restored; run it again to continue", group.name),
@@ -469,6 +475,16 @@ async fn run(
         if let (Some(_), [parent, rest @ ..]) = (&args.keyspace, &groups[..]) {
             let rest: Vec<_> = rest.iter().map(|shard: &Reached| shard.name.clone()).collect();
             shards::check_recorded(session, &parent.name, &rest).await?;
+        }
+        if failed.is_empty() {
+            if args.keyspace.is_none() {
+                access::carry_removals(&backup, session).await?;
+            }
+            existing::finish(
+                groups.iter().filter(|it| it.is_recorded).map(|it| it.name.as_str()),
+                &connected,
+            )
+            .await?;
         }
     }
     let logs = groups.iter().filter(|group| group.kind == GroupKind::Log).count();
@@ -514,9 +530,19 @@ pub(crate) async fn restore_group(
     let mode = RestoreMode { bump: mode.bump.filter(|_| group.name != AUDIT_NAME), ..mode };
     let (wanted, bump) =
         mode.resolve((name, parent), group.definition(), &Overrides::default(), safe_bump(data), session);
-    let restored = keyspace(&wanted, data.source(&file)?, bump, user, mode.dry_run, session).await?;
-    let reached = Reached::new(group, name, data, restored.is_none());
-    Ok(Reached { bumped_revision: restored.filter(|revision| *revision > reached.revision), ..reached })
+    let outcome =
+        keyspace(&wanted, data.source(&file)?, mode.attempt(bump), user, mode.dry_run, session).await?;
+    let kept = Reached::new(group, name, data, true);
+    Ok(match outcome {
+        Outcome::Loaded(revision) => {
+            let bumped_revision = (revision > kept.revision).then_some(revision);
+            Reached { kept: false, is_recorded: true, bumped_revision, ..kept }
+        }
+        Outcome::Created => Reached { kept: false, ..kept },
+        Outcome::Equal => kept,
+        Outcome::LoadedEarlier => Reached { keeps_later_writes: true, is_recorded: true, ..kept },
+        Outcome::DefaultInUse => Reached { keeps_later_writes: true, ..kept },
+    })
 }
 
 /// The options of [`restore_keyspace_from_backup`].
@@ -574,6 +600,9 @@ pub async fn restore_keyspace_from_backup_with(
         return Err(Error::Usage(UsageError::new(why)));
     }
     check_omissions(&mut backup, options.at, (keyspace, Some(name)), mode.dry_run, session).await?;
+    if options.overrides.closed.is_none() {
+        RemovedAccess::read(session).await?.keep_all_closed(&mut backup);
+    }
     let (group, data) = &backup.groups[0];
     if let Some(last) = data.uncertain_until() {
         session.note(&format!(
@@ -599,7 +628,7 @@ pub async fn restore_keyspace_from_backup_with(
                 (data.copy_to(shard, Scratch::new()?).await?, shards::overrides(&options.overrides));
             let (wanted, bump) =
                 mode.resolve((copy, Some(name)), shard.definition(), &overrides, safe_bump(data), session);
-            let attempt = Attempt { source, ..Attempt::new(bump, None) };
+            let attempt = Attempt { source, ..mode.attempt(bump) };
             restore_one(&wanted, data.source(&file)?, attempt, mode.dry_run, session).await
         };
         shards::copy_once(session, copy, source, restore).await?;
@@ -607,15 +636,15 @@ pub async fn restore_keyspace_from_backup_with(
     let (wanted, bump) =
         mode.resolve((name, None), group.definition(), &options.overrides, safe_bump(data), session);
     let restored =
-        restore_one(&wanted, data.source(&file)?, Attempt::new(bump, None), mode.dry_run, session).await?;
+        restore_one(&wanted, data.source(&file)?, mode.attempt(bump), mode.dry_run, session).await?;
     if !mode.dry_run {
         shards::check_recorded(session, name, &copies).await?;
     }
     Ok(RestoredKeyspace { shards: copies, ..restored })
 }
 
-/// Creates the keyspace `name` from a saved file or an etcd's database. The latter keeps its revisions by default, as with
-/// `etcdutl snapshot restore`.
+/// Creates the keyspace `name` from a saved file or an etcd's database. Under an unused name the latter keeps its revisions by
+/// default, as with `etcdutl snapshot restore`.
 ///
 /// # Errors
 /// As for [`crate::restore_keyspace`].
@@ -624,31 +653,31 @@ pub async fn restore_keyspace_from_file(
     from: Source,
     name: &str,
     overrides: &Overrides,
-    mut mode: RestoreMode,
+    mode: RestoreMode,
 ) -> Result<RestoredKeyspace, Error> {
     let (Source::Saved { path, .. } | Source::Etcd { path, .. }) = &from;
-    if from.etcd_hash().is_some() && mode.bump.is_none() {
-        mode.bump = Some(RevisionBump::default());
-        if !path.is_dir() {
-            session.note(&format!(
-                "the keyspace continues at the snapshot's revision; if the etcd took later writes, its watchers miss events \
-                 unless you restore with --bump-revision {SAFE_BUMP} --mark-compacted"
-            ));
-        }
-    }
+    let (is_etcd, saved_revision) = (from.etcd_hash().is_some(), from.revision());
+    let may_lack_writes = is_etcd && mode.bump.is_none() && !path.is_dir();
     let age =
         std::fs::metadata(path).and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
     let age_ms = age.map_or(0, |age| age.as_millis() as u64);
-    let (mut wanted, bump) = mode.resolve(
-        (name, None),
-        from.definition().unwrap_or_default(),
-        overrides,
-        RevisionBump::safe_after(age_ms),
-        session,
-    );
+    let replacing = if is_etcd { RevisionBump::default() } else { RevisionBump::safe_after(age_ms) };
+    let mut saved = from.definition().unwrap_or_default();
+    if overrides.closed.is_none() {
+        let saved_name = if saved.name.is_empty() { name } else { &saved.name };
+        RemovedAccess::read(session).await?.keep_closed(saved_name, &mut saved.closed);
+    }
+    let (mut wanted, bump) = mode.resolve((name, None), saved, overrides, replacing, session);
     Box::pin(shards::check_names(session, &wanted.definition, &[])).await?;
     Box::pin(revocations::spare_listed(session, &mut wanted.definition)).await?;
-    Ok(restore_one(&wanted, from, Attempt::new(bump, None), mode.dry_run, session).await?)
+    let restored = restore_one(&wanted, from, mode.attempt(bump), mode.dry_run, session).await?;
+    if may_lack_writes && restored.revision == saved_revision {
+        session.note(&format!(
+            "the keyspace continues at the snapshot's revision; if the etcd took later writes, its watchers miss events \
+             unless you restore with --bump-revision {SAFE_BUMP} --mark-compacted"
+        ));
+    }
+    Ok(restored)
 }
 
 async fn restore_one(
@@ -678,89 +707,57 @@ async fn restore_one(
     })
 }
 
-/// Restores a keyspace, and returns its revision. Returns `None` if an earlier run has restored it.
+/// The result of the restore of one keyspace.
+enum Outcome {
+    /// The keyspace was loaded, and continues at this revision.
+    Loaded(i64),
+    /// The saved keyspace was blank, so there was nothing to load.
+    Created,
+    /// The keyspace has the saved keys and users already.
+    Equal,
+    /// An interrupted run has loaded the keyspace.
+    LoadedEarlier,
+    /// The saved `default` was blank, and the cluster's has data.
+    DefaultInUse,
+}
+
 async fn keyspace(
     wanted: &KeyspaceSpec,
     source: Source,
-    bump: RevisionBump,
+    attempt: Attempt,
     user: Option<&str>,
     dry_run: bool,
     session: &Session,
-) -> anyhow::Result<Option<i64>> {
+) -> anyhow::Result<Outcome> {
     let (name, revision, saved) = (&wanted.definition.name, source.revision(), source.contents()?);
     let [keys, users] = [saved.keys, saved.users].map(|hash| hash.unwrap_or(0).to_le_bytes());
-    let attempt =
-        Attempt { source: fingerprint(&[&keys, &users, &revision.to_le_bytes()]), bump, follows_as: None };
+    let attempt = Attempt { source: fingerprint(&[&keys, &users, &revision.to_le_bytes()]), ..attempt };
+    let bump = attempt.bump.bump_revision;
     // A blank `default` has had no clients, and stays free for another restore.
-    let is_unused = saved.is_blank && (name == DEFAULT_KEYSPACE || bump.bump_revision == 0);
+    let is_unused = saved.is_blank && (name == DEFAULT_KEYSPACE || bump == 0);
     let found = session.connect().await?.look(name).await?;
     let found = found.filter(|found| !Ownership::of(found).is_incoming());
-    if let Some(found) = found {
-        // Clients may have written and compacted since the restore, so only the registry's record can show it.
-        let bumped = revision.saturating_add_unsigned(bump.bump_revision.min(SAFE_BUMP));
-        if (found.source == attempt.source && found.revision >= bumped)
-            || (is_unused && !found.empty && name == DEFAULT_KEYSPACE)
+    if let Some(found) = &found {
+        if found.source == attempt.source
+            && found.revision >= revision.saturating_add_unsigned(bump.min(SAFE_BUMP))
         {
-            return Ok(None);
-        }
-        let existing = contents(name, revision, user, session)
-            .await
-            .context("it exists already, and cannot be compared")?;
-        if !existing.is_blank {
-            if matches(&existing, &saved) {
-                return Ok(None);
-            }
-            bail!(
-                "it exists already, and does not have the saved keys and users at revision {revision} (or has compacted that \
-                 revision); delete it, or restore with --keyspace and --as"
-            );
+            return Ok(Outcome::LoadedEarlier);
+        } else if is_unused && !found.empty && name == DEFAULT_KEYSPACE {
+            return Ok(Outcome::DefaultInUse);
+        } else if existing::has_saved_state((name, found), &saved, user, session).await? {
+            return Ok(Outcome::Equal);
         }
     }
     if is_unused {
         if !dry_run {
             create_empty(wanted, session).await?;
         }
-        return Ok(found.is_none().then_some(revision));
+        return Ok(if found.is_none() { Outcome::Created } else { Outcome::Equal });
     }
     if dry_run {
-        return Ok(Some(revision.saturating_add_unsigned(bump.bump_revision)));
+        return Ok(Outcome::Loaded(revision.saturating_add_unsigned(bump)));
     }
     let revision = restore_from(wanted, source, attempt, session).await?.revision;
-    match contents(name, revision, user, session).await {
-        // Skip the comparison if `keys` is `None`: the keyspace's clients have already compacted the restored revision.
-        Ok(existing) if existing.keys.is_some() && existing.keys != saved.keys => {
-            bail!("it differs from the backup at revision {revision}; delete it, and report this as a bug")
-        }
-        Ok(_) => {}
-        Err(error) => {
-            session.note(&format!(
-                "keyspace {name} is restored, and was not read back for comparison: {error:#}"
-            ));
-        }
-    }
-    Ok(Some(revision))
-}
-
-/// Whether a keyspace matches the backup. Users are ignored if the saved keyspace had none.
-fn matches(existing: &Contents, saved: &Contents) -> bool {
-    existing.keys.is_some()
-        && existing.keys == saved.keys
-        && (saved.users.is_none() || existing.users == saved.users)
-}
-
-/// Downloads a snapshot of a live keyspace, and returns hashes of its keys at `revision` and of its users,
-/// for comparison with the backup.
-async fn contents(
-    name: &str,
-    revision: i64,
-    user: Option<&str>,
-    session: &Session,
-) -> anyhow::Result<Contents> {
-    let _permit = TRANSFERS.acquire().await?;
-    let mut download = SnapshotStream::as_cluster(name, user, session).await?;
-    let mut hasher = ContentsHasher::new(revision);
-    while let Some((bytes, _)) = download.next().await? {
-        hasher.feed(&bytes)?;
-    }
-    Ok(hasher.finish()?)
+    existing::read_back(name, revision, &saved, user, session).await?;
+    Ok(Outcome::Loaded(revision))
 }

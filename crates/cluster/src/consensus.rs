@@ -8,6 +8,7 @@ use pontoon_kv::Retention;
 use pontoon_kv::consensus::{
     Consensus, MemberChange, MemberChangeError, MemberInfo, MoveLeaderError, ReplicaStatus,
 };
+use pontoon_node::meta::internal::NameFloor;
 use pontoon_node::meta::{
     ClusterVersion, DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, StoreState, may_go,
     meta_command,
@@ -226,6 +227,10 @@ impl Consensus for NodeConsensus {
         let is_first_copy =
             self.is_standby && group == DEFAULT_GROUP && !registry.standby().is_some_and(|it| it.is_complete);
         registry.restore_source(group.0).or_else(|| is_first_copy.then_some(RestoreCommand::STANDBY_SOURCE))
+    }
+
+    fn name_floor(&self, group: GroupId) -> Option<NameFloor> {
+        self.registry.borrow().name_floor(group.0)
     }
 
     async fn require_authors(&self, group: GroupId) -> Result<(), tonic::Status> {

@@ -1,6 +1,6 @@
 //! Proposes registry changes to the meta group.
 
-use pontoon_node::meta::internal::Batch;
+use pontoon_node::meta::internal::{Batch, RecordPositions};
 use pontoon_node::meta::{ControlCommand, META_GROUP, MetaReply, RestoreCommand};
 pub use pontoon_node::mover::change_registry;
 use pontoon_node::{Bytes, Node, ProposeError};
@@ -20,6 +20,14 @@ pub async fn change_restores(node: &Node, command: &RestoreCommand) -> Result<Me
 /// The proposal fails. It may still take effect.
 pub async fn change_batch(node: &Node, batch: &Batch) -> Result<MetaReply, ProposeError> {
     propose(node, batch.to_bytes()).await
+}
+
+/// Records the positions of keyspaces that are about to give up names. The cluster version must be at least 0.5.
+///
+/// # Errors
+/// The proposal fails. It may still take effect.
+pub async fn record_positions(node: &Node, command: &RecordPositions) -> Result<MetaReply, ProposeError> {
+    propose(node, command.to_bytes()).await
 }
 
 /// Proposes a change to the cluster version, the maintenance permits or the backup's key, and returns its reply.

@@ -56,6 +56,8 @@ const STEP_FENCE: u8 = 10;
 const STEP_RAISE_TERM: u8 = 11;
 /// The first byte of [`RestoreStep::Raise`] with the id 0, which earlier releases would ignore.
 const STEP_RECOVERY_RAISE: u8 = 12;
+/// The first byte of [`RestoreStep::PassFloor`].
+const STEP_PASS_FLOOR: u8 = 40;
 
 /// The number of revisions that a keyspace skips when a recovery from quorum loss may have lost writes. The lost stores cannot
 /// have been that far ahead of a surviving replica.
@@ -262,6 +264,15 @@ pub enum RestoreStep {
     },
     /// Raises the amount that is added to the Raft term in responses to at least this. Needs the cluster version 0.4.
     RaiseTerm(u64),
+    /// Passes the position of earlier keyspaces with this keyspace's names, once for each floor. Needs the cluster version 0.5.
+    PassFloor {
+        /// The floor's serial number.
+        serial: u64,
+        /// The keyspace is raised and compacted to at least this revision; 0 leaves the revisions as they are.
+        revision: i64,
+        /// As for [`Self::RaiseTerm`].
+        term_base: u64,
+    },
 }
 
 impl RestoreStep {
@@ -317,6 +328,12 @@ impl RestoreStep {
                 out.put_u64_le(*id);
                 out.put_u8(u8::from(*is_set));
             }
+            Self::PassFloor { serial, revision, term_base } => {
+                out.put_u8(STEP_PASS_FLOOR);
+                out.put_u64_le(*serial);
+                out.put_i64_le(*revision);
+                out.put_u64_le(*term_base);
+            }
             Self::RaiseTerm(base) => {
                 out.put_u8(STEP_RAISE_TERM);
                 out.put_u64_le(*base);
@@ -356,6 +373,11 @@ impl RestoreStep {
                 Ok(Self::Fence { id: bytes.get_u64_le(), is_set: bytes.get_u8() == 1 })
             }
             STEP_RAISE_TERM if bytes.len() == 8 => Ok(Self::RaiseTerm(bytes.get_u64_le())),
+            STEP_PASS_FLOOR if bytes.len() == 24 => Ok(Self::PassFloor {
+                serial: bytes.get_u64_le(),
+                revision: bytes.get_i64_le(),
+                term_base: bytes.get_u64_le(),
+            }),
             STEP_RECOVERY_RAISE if bytes.len() == 8 => Ok(Self::Raise { id: 0, by: bytes.get_u64_le() }),
             8 if bytes.len() == 16 => Ok(Self::Raise { id: bytes.get_u64_le(), by: bytes.get_u64_le() }),
             _ => Err(EtcdError::UnknownCommand),
@@ -488,6 +510,7 @@ mod tests {
             Command::Restore(RestoreStep::Raise { id: 7, by: 9 }),
             Command::Restore(RestoreStep::Fence { id: 7, is_set: true }),
             Command::Restore(RestoreStep::RaiseTerm(7)),
+            Command::Restore(RestoreStep::PassFloor { serial: 7, revision: 8, term_base: 9 }),
             Command::Restore(RestoreStep::Raise { id: 0, by: 9 }),
             Command::Restore(RestoreStep::HandOver(HandOverRequest { id: 1 << 63, ..Default::default() })),
         ] {

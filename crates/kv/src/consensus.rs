@@ -7,6 +7,7 @@ use bytes::Bytes;
 use pontoon_node::Lacking;
 use pontoon_node::error::{ProposeError, ReadError};
 use pontoon_node::meta::ClusterVersion;
+use pontoon_node::meta::internal::NameFloor;
 use pontoon_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
@@ -187,6 +188,11 @@ pub trait Consensus: Send + Sync + 'static {
     /// The id of the data from which a keyspace was, or is about to be, restored. Such a keyspace rejects clients while it
     /// is blank.
     fn restore_source(&self, _group: GroupId) -> Option<u64> {
+        None
+    }
+
+    /// The position of earlier keyspaces with this keyspace's names, which it must pass before it serves clients.
+    fn name_floor(&self, _group: GroupId) -> Option<NameFloor> {
         None
     }
 

@@ -155,10 +155,11 @@ impl Ownership {
     /// Decides whether the state machine executes a command. A standby's fence can stop an incoming keyspace too, so that it is
     /// never opened: `is_fenced` says that.
     pub(crate) fn admit(self, is_fenced: bool, command: &Command) -> Result<(), EtcdError> {
-        use RestoreStep::{Fence, GiveUp, HandOver, Raise, RaiseTerm, Rewind};
+        use RestoreStep::{Fence, GiveUp, HandOver, PassFloor, Raise, RaiseTerm, Rewind};
         let is_admitted = match (self, command) {
             (Self::Serving, _) | (_, Command::Restore(Fence { .. } | RaiseTerm(_))) => true,
             (Self::Incoming(_), Command::Restore(Raise { .. } | HandOver(_) | Rewind(_))) => false,
+            (Self::Incoming(_), Command::Restore(PassFloor { revision: 1.., .. })) => false,
             (Self::Incoming(_), Command::Restore(GiveUp { .. })) => true,
             (Self::Incoming(_), Command::Restore(_)) if is_fenced => return Err(EtcdError::Fenced),
             (Self::Incoming(_), Command::Restore(_))

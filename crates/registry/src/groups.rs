@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::control::Control;
 use super::former_names::{self, FormerNames};
 use super::group_record::{GroupRecord, ReplicaState};
+use super::name_floors::NameFloors;
 use super::pages::Pages;
 use super::restores::Restores;
 
@@ -50,6 +51,8 @@ pub struct Groups {
     aliases: Pages<String, u64>,
     /// The records of restored keyspaces and of standby copies.
     pub(super) restores: Restores,
+    /// The positions of released names.
+    pub(super) name_floors: NameFloors,
     /// The cluster version and the maintenance permits. `Registry` cannot hold them, because programs may construct it.
     pub(super) control: Control,
     /// The names and aliases that keyspaces no longer have.
@@ -60,6 +63,7 @@ impl PartialEq for Groups {
     fn eq(&self, other: &Self) -> bool {
         self.records == other.records
             && self.restores == other.restores
+            && self.name_floors == other.name_floors
             && self.control == other.control
             && self.former_names == other.former_names
     }
@@ -201,6 +205,7 @@ impl Groups {
         if let Some(before) = self.records.remove(group) {
             self.forget(&before, None);
             self.restores.removed(*group);
+            self.name_floors.remove_group(*group);
         }
     }
 

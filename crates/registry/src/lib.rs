@@ -13,6 +13,7 @@ mod group_record;
 mod groups;
 mod limits;
 mod mirrored_operators;
+mod name_floors;
 mod online_recovery;
 mod operator_changes;
 mod operators;
@@ -23,6 +24,7 @@ mod quorum;
 mod records;
 mod recovery_records;
 mod registry;
+mod removed_access;
 mod replicas;
 mod replication;
 mod restore_changes;
@@ -69,8 +71,10 @@ pub mod internal {
     pub use super::batch::Batch;
     pub use super::control::{BackupKeys, Build, Versions};
     pub use super::former_names::SERVICE_NAMES;
+    pub use super::name_floors::{NameFloor, NamePosition, RecordPositions};
     pub use super::online_recovery::RecoveryCommand;
     pub use super::recovery_records::{Decision, OnlineRecovery};
+    pub use super::removed_access::Removal;
     pub use super::state_types::StateTypeCommand;
     pub use super::tenants::{Tenants, is_saved_shard, parent_name};
 }

@@ -17,7 +17,8 @@ fn merge(own: &mut Operators, copied: &Operators, primary: &Operators) -> Operat
     }
     own.tokens.retain(|id, _| !copied.tokens.contains_key(id) || primary.tokens.contains_key(id));
 
-    let (mut next, mut changed) = (Operators::default(), Vec::new());
+    let (mut next, mut changed) =
+        (Operators { removed: primary.removed.clone(), ..Operators::default() }, Vec::new());
     for (name, record) in &primary.by_name {
         match (copied.by_name.get(name), own.by_name.contains_key(name)) {
             (None, true) => continue,
@@ -90,6 +91,7 @@ impl Registry {
                 .map(|(id, _)| *id)
                 .collect();
             self.credentials.join_tokens.retain(|id, _| !orphans.contains(id));
+            self.remember_removals(primary.removed.iter().copied());
         }
         reply
     }

@@ -173,7 +173,8 @@ impl Registry {
                 closed.join(", ")
             ));
         }
-        self.operators = changed;
+        let before = std::mem::replace(&mut self.operators, changed);
+        self.remember_removed_operators(&before);
         MetaReply::default()
     }
 
@@ -217,6 +218,7 @@ impl Registry {
             }
             _ => {}
         }
+        self.remember_closing(group, !open);
         MetaReply { group, ..MetaReply::default() }
     }
 

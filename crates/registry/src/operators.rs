@@ -96,6 +96,10 @@ pub struct Operators {
     /// The operators' login tokens, by token id.
     #[prost(btree_map = "fixed64, message", tag = "2")]
     pub tokens: BTreeMap<u64, TokenRecord>,
+    /// The sorted digests of the access that a restore must not bring back (`removed_access.rs`). Backups and standbys copy them
+    /// with the operators. Empty before the cluster version 0.5.
+    #[prost(fixed64, repeated, tag = "220")]
+    pub removed: Vec<u64>,
 }
 
 /// Validates an operator's name, which appears in command lines, in logs, and before the colon of a login.

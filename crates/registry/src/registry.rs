@@ -107,6 +107,7 @@ impl Registry {
                 .apply_restore_command(command)
                 .or_else(|| self.apply_recovery_command(command))
                 .or_else(|| self.apply_control_command(command))
+                .or_else(|| self.apply_positions(command))
                 .or_else(|| self.apply_state_type_command(command))
                 .or_else(|| self.apply_batch(command))?,
             Ok(MetaCommand { change: Some(change) }) if !is_known(&change) => return None,
@@ -210,6 +211,7 @@ impl Registry {
         self.next_group += 1;
         let wished = u32::try_from(wished).unwrap_or(u32::MAX);
         self.insert(GroupRecord::found(GroupId(group), &create.name, kind, &stores, wished));
+        self.take_name(group, true);
         MetaReply { group, ..MetaReply::default() }
     }
 

@@ -73,7 +73,8 @@ impl Registry {
                     }
                 }
             }
-            Step::Revoke(Revoke { certificates }) => {
+            Step::Revoke(Revoke { certificates, removed_access }) => {
+                self.remember_removals(removed_access);
                 let version = self.version();
                 self.credentials.revoke_everywhere(certificates, version);
             }

@@ -244,6 +244,9 @@ pub(super) struct NamedId {
 pub(super) struct Revoke {
     #[prost(message, repeated, tag = "1")]
     pub(super) certificates: Vec<KeyspaceCertificate>,
+    /// Ignored before the cluster version 0.5, as a store of release 0.4 does.
+    #[prost(fixed64, repeated, tag = "220")]
+    pub(super) removed_access: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -276,10 +279,11 @@ impl RestoreCommand {
         Self::new(Step::Expect(NamedId { name: name.to_owned(), id: source }))
     }
 
-    /// Revokes certificates in all present and future keyspaces.
+    /// Revokes certificates in all present and future keyspaces, and remembers another cluster's
+    /// [`Operators::removed`].
     #[must_use]
-    pub fn revoke(certificates: Vec<KeyspaceCertificate>) -> Self {
-        Self::new(Step::Revoke(Revoke { certificates }))
+    pub fn revoke(certificates: Vec<KeyspaceCertificate>, removed_access: Vec<u64>) -> Self {
+        Self::new(Step::Revoke(Revoke { certificates, removed_access }))
     }
 
     /// Makes the cluster a standby with the random id `id`, unless it is one.

@@ -62,11 +62,14 @@ impl Registry {
                 record.name
             ));
         }
-        record.retired = None;
+        let was_retired = record.retired.take().is_some();
         record.name.clone_from(&name);
         drop(record);
         self.names.insert(name, group);
         self.drop_conflicting_aliases(group);
+        if was_retired {
+            self.take_name(group, false);
+        }
         MetaReply { group, ..MetaReply::default() }
     }
 }

@@ -366,6 +366,11 @@ impl Registry {
             Ok(settings) => settings,
             Err(error) => return MetaReply::refused(error),
         };
+        let added: Vec<_> =
+            settings.aliases.iter().filter(|alias| !record.aliases().contains(alias)).collect();
+        for alias in added {
+            self.groups.name_floors.take_alias(group, alias);
+        }
         // A soft-deleted keyspace keeps its host name aliases until another keyspace takes them.
         for alias in &settings.aliases {
             let former =

@@ -10,6 +10,7 @@ use prost::{DecodeError, Message as _};
 use super::control::Control;
 use super::credentials::{Credentials, StoredCredentials};
 use super::former_names::{FormerNames, StoredFormerNames};
+use super::name_floors::{NameFloors, StoredNameFloors};
 use super::operators::Operators;
 use super::records::{GroupRecord, RecoveryRecord, Registry, RemovedStore, StoreRecord, VouchSecret};
 use super::restores::{Restores, StoredRestores};
@@ -44,6 +45,8 @@ struct Rest {
     sites: Option<Sites>,
     #[prost(message, optional, tag = "70")]
     restores: Option<StoredRestores>,
+    #[prost(message, optional, tag = "220")]
+    name_floors: Option<StoredNameFloors>,
     #[prost(message, required, tag = "100")]
     control: Control,
     #[prost(message, optional, tag = "240")]
@@ -126,6 +129,7 @@ impl Registry {
             closed: closed.clone(),
             sites: sites.in_use.then(|| sites.clone()),
             restores: groups.restores.to_stored(),
+            name_floors: groups.name_floors.to_stored(),
             control: groups.control.clone(),
             former_names: groups.former_names.to_stored(),
         };
@@ -162,6 +166,7 @@ impl Registry {
             closed,
             sites,
             restores,
+            name_floors,
             control,
             former_names,
         } = Rest::decode(bytes)?;
@@ -181,6 +186,7 @@ impl Registry {
             ..Self::default()
         };
         registry.groups.restores = Restores::from_stored(restores);
+        registry.groups.name_floors = NameFloors::from_stored(name_floors);
         registry.groups.control = control;
         registry.groups.former_names = FormerNames::from_stored(former_names);
         let entries = Entries::decode(bytes)?;

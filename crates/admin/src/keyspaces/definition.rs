@@ -168,6 +168,9 @@ impl AdminService {
         if let Some(parent) = settings.as_ref().and_then(|settings| settings.shard_of.as_ref()) {
             self.check_shard_of(name, parent)?;
         }
+        if let Some(settings) = &settings {
+            self.release_aliases(&record, settings).await?;
+        }
         let group = record.group;
         let access =
             |open: bool| (closed == Some(!open)).then_some(Change::CloseGroup(CloseGroup { group, open }));

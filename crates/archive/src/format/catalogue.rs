@@ -158,6 +158,9 @@ pub(crate) struct Extras {
     /// Whether a standby's fence stops incoming keyspaces too (`incoming.rs`).
     #[prost(bool, tag = "7")]
     pub(crate) fences_incoming: bool,
+    /// In a one-off backup: the ids of the saved cluster's data directories. A continuous backup has them in its `IDENTITY`.
+    #[prost(fixed64, repeated, tag = "220")]
+    pub(crate) lineages: Vec<u64>,
     /// Whether a standby's fence stops logs too.
     #[prost(bool, tag = "260")]
     pub(crate) fences_logs: bool,
@@ -185,6 +188,7 @@ impl Extras {
             restored: restored.collect(),
             deleted: deleted.collect(),
             fences_incoming: registry.version() >= meta::ClusterVersion::V0_4,
+            lineages: Vec::new(),
             fences_logs: registry.version() >= meta::ClusterVersion::V0_5,
         }
     }

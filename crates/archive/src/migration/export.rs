@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use bytes::Bytes;
 use pontoon_kv::EtcdError;
 use pontoon_kv::internal::etcd_error;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -233,6 +234,7 @@ impl Follower {
         loop {
             if once && self.revision >= target {
                 self.renew().await?;
+                self.compare_counts().await?;
                 return Ok(self.revision);
             }
             tokio::select! {
@@ -331,6 +333,27 @@ impl Follower {
             }
         }
         Ok(())
+    }
+
+    /// Checks that both sides have as many keys at the etcd's revision. Equal revisions alone prove little, because a run may have
+    /// no change to compare.
+    async fn compare_counts(&self) -> anyhow::Result<()> {
+        let (all, revision) = (Bytes::from_static(b"\0"), self.revision);
+        let range = RangeRequest {
+            key: all.clone(),
+            range_end: all,
+            revision,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let count = async |of: &Etcd| {
+            anyhow::Ok(of.call(KvClient::new(of.channel()).range(of.request(range.clone())?)).await?.count)
+        };
+        if count(&self.etcd).await? == count(&self.keyspace).await? {
+            Ok(())
+        } else {
+            Err(Diverged { revision }.into())
+        }
     }
 
     /// Builds the etcd operations that reproduce a transaction's changes.

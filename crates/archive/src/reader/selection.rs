@@ -56,6 +56,8 @@ pub(crate) struct Selection {
     /// [`Manifest`] instead.
     pub(crate) history: Option<String>,
     pub(crate) operators: Option<Operators>,
+    /// The operators in the backup's last catalogue.
+    pub(crate) newest_operators: Option<Operators>,
     pub(crate) groups: Vec<(SavedGroup, Data)>,
     /// The names of the groups that existed at the restore point, but had not been uploaded.
     pub(crate) empty: Vec<String>,
@@ -63,7 +65,7 @@ pub(crate) struct Selection {
     pub(crate) failed: Vec<(SavedGroup, String)>,
     /// The revoked certificates that the selected definitions may not list.
     pub(crate) revoked: Vec<KeyspaceCertificate>,
-    /// Whether the caller's cluster writes the selected history.
+    /// Whether the caller's cluster has written the selected history.
     pub(crate) is_own: bool,
     /// Whether the backup has a single restore point.
     pub(crate) is_one_off: bool,
@@ -334,9 +336,8 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
     }
     let newest = Catalogue::read_with_extras(&bucket, times[times.len() - 1]).await?;
     let (newest, extras) = newest.unwrap_or_default();
-    if let (Some(then), Some(now), None) = (&operators, &newest.operators, query.keyspace) {
-        warnings.extend(revoked_access_warning(then, now));
-    }
+    let newest_operators = newest.operators.clone();
+    let is_own = history.is_written_by(query.own) || extras.lineages.iter().any(|it| query.own.contains(it));
     let newest_revisions = match query.until {
         Until::Now => HashMap::new(),
         _ if history.is_one_off() => HashMap::new(),
@@ -387,11 +388,12 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
         failed.push((group, one_line(&error)));
     }
     Ok(Selection {
-        is_own: history.is_written_by(query.own),
+        is_own,
         is_one_off: history.is_one_off(),
         cluster: history.cluster,
         history: Some(history.name),
         operators,
+        newest_operators,
         groups: located,
         empty,
         failed,
@@ -452,28 +454,6 @@ async fn find_catalogue(
         }
     }
     Ok(found)
-}
-
-/// Returns a warning that names the operators who lost a token or a certificate, or whose role changed, after
-/// the restore point. Restoring the operators would undo those changes.
-fn revoked_access_warning(then: &Operators, newest: &Operators) -> Option<String> {
-    let lost_token = |name: &String| {
-        then.tokens.iter().any(|(id, token)| token.operator == *name && !newest.tokens.contains_key(id))
-    };
-    let changed = then.by_name.iter().filter(|(name, record)| {
-        let is_kept = newest.by_name.get(*name).is_some_and(|now| {
-            now.role() == record.role() && record.certificates.iter().all(|it| now.certificates.contains(it))
-        });
-        !is_kept || lost_token(name)
-    });
-    let names: Vec<_> = changed.map(|(name, _)| name.as_str()).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "warning: the access of these operators was changed or revoked after that time, and restoring the operators undoes \
-             that: {}; check them with `pontoon operator list`",
-            names.join(", ")
-        )
-    })
 }
 
 async fn locate_all(

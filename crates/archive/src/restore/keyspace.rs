@@ -76,12 +76,17 @@ pub(crate) struct Attempt {
     pub(crate) bump: RevisionBump,
     /// The id of an import. The keyspace then serves no clients yet, and accepts further changes.
     pub(crate) follows_as: Option<u64>,
+    /// Whether the user has asked to keep the revisions, even if an earlier keyspace has used the name.
+    pub(crate) continues_history: bool,
 }
 
 impl Attempt {
+    /// The source of a keyspace that no later run has to recognise.
+    pub(crate) const NO_SOURCE: u64 = 1;
+
     /// An attempt whose result no later run has to recognise.
     pub(crate) fn new(bump: RevisionBump, follows_as: Option<u64>) -> Self {
-        Self { source: 1, bump, follows_as }
+        Self { source: Self::NO_SOURCE, bump, follows_as, continues_history: false }
     }
 }
 
@@ -209,7 +214,7 @@ pub(crate) async fn restore_from(
     attempt: Attempt,
     session: &Session,
 ) -> anyhow::Result<RestoredKeyspace> {
-    let (Attempt { source, bump, follows_as }, name) = (attempt, &wanted.definition.name);
+    let (Attempt { source, bump, follows_as, continues_history }, name) = (attempt, &wanted.definition.name);
     let (saved, etcd_hash) = (from.revision(), from.etcd_hash());
     let revision =
         saved.checked_add_unsigned(bump.bump_revision).filter(|revision| *revision <= i64::MAX / 2);
@@ -225,7 +230,8 @@ pub(crate) async fn restore_from(
         let _permit = TRANSFERS.acquire().await?;
         // An import begins at revision 1, so that its revision shows whether the snapshot is complete.
         let (kind, first) = if follows_as.is_some() { ("import", 1) } else { ("restore", saved) };
-        let mut copy = claim.begin(id, first).await?.retrying_for(OUTAGE_MAX);
+        let mut copy =
+            claim.begin(id, first).await?.retrying_for(OUTAGE_MAX).continuing_history(continues_history);
         let bytes = copy.load(from, session.begin(kind, name, "")).await?;
         if revision > saved || bump.mark_compacted {
             copy.raise(revision, bump.mark_compacted).await?;
@@ -238,6 +244,13 @@ pub(crate) async fn restore_from(
         Ok(loaded) => loaded,
         Err(error) => return Err(claim.roll_back(error).await),
     };
+    if opened.revision > revision {
+        session.note(&format!(
+            "an earlier keyspace has used the name {name} or one of its aliases, so {name} continues at revision {} without its \
+             history, and watchers list again",
+            opened.revision
+        ));
+    }
     if (1..opened.size_bytes).contains(&opened.quota_bytes) {
         let [size, quota] =
             [opened.size_bytes, opened.quota_bytes].map(|bytes| bytes as f64 / f64::from(1 << 20));

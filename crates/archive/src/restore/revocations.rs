@@ -110,7 +110,8 @@ pub(crate) async fn carry_all(
 
 async fn add(session: &Session, certificates: &[KeyspaceCertificate]) -> anyhow::Result<()> {
     for certificates in certificates.chunks(REVOCATIONS_PER_CALL) {
-        let request = AddRevocationsRequest { certificates: certificates.to_vec() };
+        let request =
+            AddRevocationsRequest { certificates: certificates.to_vec(), removed_access: Vec::new() };
         let add = async |channel| DisasterRecoveryClient::new(channel).add_revocations(request.clone()).await;
         let added = session.call(Retry::Idempotent, add).await;
         added.context("the other cluster's revoked certificates cannot be revoked here")?;

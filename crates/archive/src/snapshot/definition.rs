@@ -147,7 +147,7 @@ pub(crate) async fn describe_possibly_stale(
 /// Returns the revoked certificates of deleted keyspaces; none if the caller may not list them, or the store is too old.
 pub(crate) async fn orphaned_revocations(store: &Store) -> anyhow::Result<Vec<KeyspaceCertificate>> {
     let mut client = DisasterRecoveryClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
-    match client.list_revocations(ListRevocationsRequest {}).await {
+    match client.list_revocations(ListRevocationsRequest::default()).await {
         Ok(listed) => Ok(listed.into_inner().certificates),
         Err(status) if is_denied(&status) => Ok(Vec::new()),
         Err(status) => Err(store.refusal(&status)),

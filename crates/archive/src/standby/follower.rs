@@ -167,7 +167,7 @@ impl Follower<'_> {
                 let registry = self.cluster.registry();
                 let is_carried = |it: &&KeyspaceCertificate| !it.is_ca && !is_served_with(&registry, it);
                 let certificates = extras.revoked.iter().filter(is_carried).cloned();
-                self.cluster.change(&RestoreCommand::revoke(certificates.collect())).await?;
+                self.cluster.change(&RestoreCommand::revoke(certificates.collect(), Vec::new())).await?;
             }
             let mut primary = self.primary.borrow_mut();
             if known_ms.is_none() {

@@ -18,6 +18,9 @@ pub(super) fn changes(
     let registry = cluster.registry();
     cluster.node.require(&registry, ClusterVersion::V0_3).ok()?;
     let mut operators = catalogue.operators.clone()?;
+    if cluster.node.require(&registry, ClusterVersion::V0_5).is_err() {
+        operators.removed.clear();
+    }
     if operators.by_name.values().any(|record| !record.owns.is_empty()) {
         let copies = registry.groups.keys().filter_map(|id| Some((registry.restore_source(*id)?, *id)));
         let copies: HashMap<_, _> = copies.collect();

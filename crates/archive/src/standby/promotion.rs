@@ -309,7 +309,9 @@ impl<'a> Promoter<'a> {
     /// Restores the operators through the admin API, for a cluster whose version does not let the follower copy them.
     async fn restore_operators(&self, catalogue: &Catalogue) -> anyhow::Result<()> {
         let (session, registry) = (self.cluster.session, self.cluster.registry());
-        let operators = OperatorCopy::new(catalogue.operators.clone().unwrap_or_default(), session).await?;
+        let saved = catalogue.operators.clone().unwrap_or_default();
+        let needs_login = saved.ask_for_login();
+        let operators = OperatorCopy::new(saved, needs_login, &registry.operators, session).await?;
         operators.add_all_but_owners(session).await?;
         let groups = catalogue.groups.iter().filter(|it| registry.group_named(&it.name).is_some());
         operators

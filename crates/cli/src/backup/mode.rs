@@ -6,8 +6,8 @@ use pontoon_archive::{RestoreMode, RevisionBump};
 /// The flags of a [`RestoreMode`].
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct ModeArgs {
-    /// Add N to each restored revision, so that none is reused; 0 keeps the revisions and the history [default: over a billion,
-    /// with --mark-compacted; 0 for a copy under another name and for etcd's files]
+    /// Add N to each restored revision, so that none is reused; 0 keeps the revisions and the history, unless the name has had
+    /// a higher revision [default: over a billion, with --mark-compacted; under an unused name, 0 for a copy and for etcd's files]
     #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
 

@@ -57,8 +57,7 @@ pub(crate) async fn restore(args: RestoreArgs, global: &Global) -> anyhow::Resul
     let RestoreArgs { from, keyspace, rename, without_operators, open, user, access, at, history, mode } =
         args;
     let (from, at) = (access.open(from)?, at.unwrap_or_default());
-    let options =
-        RestoreOptions { keyspace, rename, at, history, without_operators, open, close: false, user };
+    let options = RestoreOptions { keyspace, rename, at, history, without_operators, open, user };
     let done =
         pontoon_archive::restore_with(&asking_session(global, mode.yes)?, &from, &options, mode.mode(true))
             .await?;
@@ -92,6 +91,12 @@ fn report(done: &RestoreReport, global: &Global) -> anyhow::Result<()> {
     }
     global.output.print(done, |d| {
         let line = |g: &Reached| {
+            if g.keeps_later_writes {
+                return format!(
+                    "keyspace {} is left as it is, with any writes after the saved revision {}\n",
+                    g.name, g.revision
+                );
+            }
             let verb = if d.dry_run && !g.kept { "would be" } else { "is" };
             let bumped = g
                 .bumped_revision
@@ -106,8 +111,9 @@ fn report(done: &RestoreReport, global: &Global) -> anyhow::Result<()> {
             )
         };
         let lines: String = d.groups.iter().map(line).collect();
+        let is_whole = d.failed.is_empty() && d.empty.is_empty() && d.moved.is_empty();
         let verb = if d.dry_run { "would be" } else { "is" };
-        let partly = if d.failed.is_empty() { "" } else { " partly" };
+        let partly = if is_whole { "" } else { " only partly" };
         format!(
             "{lines}the backup of cluster {} {verb}{partly} restored: {} keyspaces, {} logs",
             d.cluster_saved, d.keyspaces, d.logs

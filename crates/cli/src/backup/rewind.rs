@@ -87,7 +87,8 @@ fn text(report: &RewindReport) -> String {
         leased.len()
     );
     if !report.dry_run {
-        return format!("keyspace {keyspace} is rewound to revision {to_revision}: {counts}");
+        let partly = if leased.is_empty() && report.conflicts.is_empty() { "" } else { " only partly" };
+        return format!("keyspace {keyspace} is{partly} rewound to revision {to_revision}: {counts}");
     }
     let lists = [("put", put), ("delete", deleted), ("leave", leased)];
     let lines = lists.iter().flat_map(|(verb, keys)| keys.iter().map(move |key| format!("{verb} {key}\n")));

@@ -211,20 +211,12 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
             return Err(ApiError::new(StatusCode::CONFLICT, message));
         }
     }
-    // Ask the running cluster whether the original keyspace is closed (private). The backup lags, so it may
-    // still show the keyspace as public.
-    let close = match site.describe(&req.caller, &from).await {
-        Ok(original) => original.keyspace.is_some_and(|keyspace| keyspace.closed),
-        Err(status) if status.code() == Code::NotFound => false,
-        Err(status) => return Err(status.into()),
-    };
     let options = RestoreOptions {
         keyspace: Some(from),
         rename: Some(name),
         at,
         history: Some(history),
         without_operators: true,
-        close,
         ..RestoreOptions::default()
     };
     let (sender, notes) = mpsc::channel();

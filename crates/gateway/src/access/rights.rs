@@ -87,6 +87,7 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.Credentials/RevokeCertificate", OperatorWithQuorum, No),
     ("/pontoon.v1.DisasterRecovery/AddRevocations", OperatorWithQuorum, No),
     ("/pontoon.v1.DisasterRecovery/CancelPromotion", OperatorWithQuorum, No),
+    ("/pontoon.v1.DisasterRecovery/DescribePosition", Viewer, No),
     ("/pontoon.v1.DisasterRecovery/DescribeRecovery", Viewer, No),
     ("/pontoon.v1.DisasterRecovery/ExpectRestore", OperatorWithQuorum, No),
     ("/pontoon.v1.DisasterRecovery/ListRevocations", Viewer, No),

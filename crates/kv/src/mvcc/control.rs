@@ -13,6 +13,7 @@
 //! | slot, `o` | the last revision of a restored file that contained authors |
 //! | slot, `b` | the id of the last raise of the revision |
 //! | slot, `m` | [`MoveState`] |
+//! | slot, `n` | the serial number of the last floor of a reused name that the keyspace has passed |
 //! | slot, `t` | the amount that is added to the Raft term in responses |
 //! | slot, `v` | [`RewindState`] |
 //! | slot, `w`, number | a staged chunk of a rewind; these records are not kept in memory |
@@ -39,6 +40,7 @@ const KIND_RESTORE: u8 = b'i';
 const KIND_RESTORED_AUTHORS: u8 = b'o';
 const KIND_RAISED: u8 = b'b';
 const KIND_MOVES: u8 = b'm';
+const KIND_PASSED_FLOOR: u8 = b'n';
 const KIND_TERM_BASE: u8 = b't';
 const KIND_REWIND: u8 = b'v';
 /// The kind of the staged chunks. It sorts last, so that [`Control::open`] does not read them.
@@ -119,6 +121,7 @@ pub(crate) struct Control {
     restored_authors: i64,
     raised: u64,
     term_base: u64,
+    passed_floor: u64,
     moves: MoveState,
     rewind: RewindState,
 }
@@ -199,6 +202,9 @@ impl Control {
             KIND_TERM_BASE if name.is_empty() => {
                 self.term_base = u64::from_le_bytes(value.try_into().map_err(|_| damaged())?);
             }
+            KIND_PASSED_FLOOR if name.is_empty() => {
+                self.passed_floor = u64::from_le_bytes(value.try_into().map_err(|_| damaged())?);
+            }
             KIND_MOVES if name.is_empty() => self.moves = MoveState::decode(value).map_err(|_| damaged())?,
             KIND_REWIND if name.is_empty() => {
                 self.rewind = RewindState::decode(value).map_err(|_| damaged())?;
@@ -277,6 +283,16 @@ impl Control {
     pub(crate) fn set_term_base(&mut self, term_base: u64) -> Write {
         self.term_base = term_base;
         (vec![KIND_TERM_BASE], Some(term_base.to_le_bytes().to_vec()))
+    }
+
+    /// The serial number of the last floor that the keyspace has passed; 0 if there was none.
+    pub(crate) fn passed_floor(&self) -> u64 {
+        self.passed_floor
+    }
+
+    pub(crate) fn set_passed_floor(&mut self, serial: u64) -> Write {
+        self.passed_floor = serial;
+        (vec![KIND_PASSED_FLOOR], Some(serial.to_le_bytes().to_vec()))
     }
 
     /// The last revision that was restored from a file with recorded authors (who made each write); 0 if there

@@ -71,11 +71,11 @@ pub(crate) fn execute(w: &mut Writer, step: &RestoreStep) -> Result<bool, Fault>
             w.write_control(vec![write]);
             return Ok(true);
         }
-        RestoreStep::RaiseTerm(base) if base > w.control.term_base() => {
-            let write = w.control_mut().set_term_base(base.min(TERM_BASE_MAX));
-            w.write_control(vec![write]);
+        RestoreStep::RaiseTerm(base) => raise_term(w, base),
+        RestoreStep::PassFloor { serial, revision, term_base } if serial > w.control.passed_floor() => {
+            return Ok(pass_floor(w, serial, revision, term_base)?);
         }
-        RestoreStep::Raise { .. } | RestoreStep::RaiseTerm(_) => {}
+        RestoreStep::Raise { .. } | RestoreStep::PassFloor { .. } => {}
         RestoreStep::Rewind(_) => unreachable!("`rewind::execute` applies rewinds"),
     }
     Ok(false)
@@ -126,6 +126,28 @@ pub(crate) fn fence_alarm(w: &mut Writer, request: &AlarmRequest) -> Result<Opti
     };
     change(w, Event::Fence { id, is_set })?;
     Ok(Some(AlarmMember { member_id: id, alarm }))
+}
+
+fn raise_term(w: &mut Writer, base: u64) {
+    if base > w.control.term_base() {
+        let write = w.control_mut().set_term_base(base.min(TERM_BASE_MAX));
+        w.write_control(vec![write]);
+    }
+}
+
+/// Makes sure that no revision before `revision` can be read or watched. Returns true if that has raised the revision.
+fn pass_floor(w: &mut Writer, serial: u64, revision: i64, term_base: u64) -> Result<bool, StoreError> {
+    let is_raised = revision > w.meta.revision;
+    if is_raised {
+        skip_revisions(w, revision.abs_diff(w.meta.revision))?;
+    } else if revision > w.meta.compact_revision.max(0) {
+        w.meta.compact_revision = revision;
+    }
+    raise_term(w, term_base);
+    let write = w.control_mut().set_passed_floor(serial);
+    w.write_control(vec![write]);
+    w.commit_soon = true;
+    Ok(is_raised)
 }
 
 /// Raises the revision by `by`, and compacts to it.

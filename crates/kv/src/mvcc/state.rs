@@ -53,6 +53,8 @@ pub struct Keyspace {
     term: AtomicU64,
     /// The amount that is added to `term` in responses.
     term_base: AtomicU64,
+    /// The serial number of the last floor of a reused name that is applied here.
+    pub(crate) passed_floor: AtomicU64,
     /// The revision that this store has last backed up. It is negated if the keyspace was incoming then.
     pub(crate) backed_up: AtomicI64,
     /// The start of the deduplication window: idempotency keys with an earlier log position are rejected.
@@ -109,6 +111,7 @@ impl Keyspace {
             withheld_until: AtomicU64::new(0),
             term: AtomicU64::new(meta.term.0),
             term_base: AtomicU64::new(0),
+            passed_floor: AtomicU64::new(0),
             backed_up: Default::default(),
             floor: AtomicU64::new(floor.0),
             written_bytes: AtomicU64::new(meta.written_bytes),
@@ -131,6 +134,7 @@ impl Keyspace {
 
     /// Makes a new applied state visible to readers. Called by the apply worker after a commit.
     pub(crate) fn publish(&self, meta: &SlotMeta, floor: LogIndex, control: Option<Arc<Control>>) {
+        let passed_floor = control.as_ref().map(|control| control.passed_floor());
         if let Some(control) = control {
             self.term_base.store(control.term_base(), Ordering::Release);
             self.fenced.update(|_| control.fences().next().is_some());
@@ -144,6 +148,10 @@ impl Keyspace {
         self.recent().record(meta.revision, Instant::now());
         self.revision.update(|_| meta.revision);
         self.compaction.update(|_| meta.compact_revision);
+        // This comes last, because a call that sees it relies on the raised revision.
+        if let Some(serial) = passed_floor {
+            self.passed_floor.store(serial, Ordering::Release);
+        }
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {

@@ -244,6 +244,7 @@ impl<C: Consensus> EtcdServices<C> {
         let (true, Some(hash)) = (fits, hash) else { return Err(EtcdError::AuthFailed.status()) };
         let end = now_seconds().saturating_add(self.limits().auth_token_ttl.as_secs());
         let token = control.auth.issue_token(&name, &hash, end);
+        self.pass_floor(&keyspace).await?;
         let header = self.header(&keyspace, keyspace.revision());
         Ok(Response::new(AuthenticateResponse { header, token }))
     }

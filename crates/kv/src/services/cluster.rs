@@ -31,6 +31,8 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         if keyspace.control().auth.is_enabled() {
             self.session(request.metadata(), request.extensions()).await?.permit_user()?;
         }
+        // Patroni checks the term of this response, before it makes any other call.
+        self.pass_floor(&keyspace).await?;
         let dialled = dialled(&request);
         let up_to_date = self.consensus().members_barrier();
         if request.get_ref().linearizable {

@@ -14,6 +14,7 @@ mod list_limit;
 pub(crate) mod lists;
 mod lock;
 mod maintenance;
+mod name_floor;
 mod range_stream;
 mod read_check;
 mod renewals;

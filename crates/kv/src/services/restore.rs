@@ -96,7 +96,8 @@ impl<C: Consensus> EtcdServices<C> {
             self.consensus().require_authors(keyspace.group()).await?;
         }
         self.raise_term(keyspace, term_base_now()).await?;
-        self.restore_step(keyspace, RestoreStep::End { pieces }).await
+        self.restore_step(keyspace, RestoreStep::End { pieces }).await?;
+        self.pass_floor(keyspace).await
     }
 
     /// Checks that a keyspace stays within twice its quota if a rewind adds `bytes` to it.
@@ -230,7 +231,8 @@ impl<C: Consensus> Restore for EtcdServices<C> {
 
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
         let keyspace = self.expected_keyspace(&request)?;
-        let (mut pieces, load) = (request.into_inner().pieces, keyspace.control().restore());
+        let (OpenRequest { mut pieces, continues_history }, load) =
+            (request.into_inner(), keyspace.control().restore());
         let load = load.filter(|load| load.follows).ok_or_else(|| EtcdError::RestorePiece.status())?;
         if load.revision == 1 && load.compact_revision < 0 {
             // A compaction to 0 removes nothing, and shows that a blank keyspace no longer awaits its load.
@@ -239,6 +241,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
             self.restore_step(&keyspace, RestoreStep::Follow(compaction.into())).await?;
             pieces += 1;
         }
+        self.continue_history(&keyspace, continues_history).await?;
         self.open_keyspace(&keyspace, pieces).await?;
         Ok(Response::new(OpenResponse {
             revision: keyspace.revision(),

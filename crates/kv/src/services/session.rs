@@ -277,6 +277,7 @@ impl<C: Consensus> EtcdServices<C> {
             known => known,
         };
         self.ownership(keyspace).check_serves().map_err(EtcdError::status)?;
+        self.pass_floor(keyspace).await?;
         Ok(caller)
     }
 

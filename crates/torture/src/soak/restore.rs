@@ -1,5 +1,7 @@
 //! Restores a tenant under another name, and compares the copy with the tenant's history and definition.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 
@@ -13,9 +15,10 @@ use super::tenant::{Limits, PREFIX, Tenant};
 use crate::client::CallError;
 use crate::random::SplitMix64;
 
-/// The keyspace name of every restored copy. Reusing it also tests that a deleted keyspace leaves nothing
-/// behind.
+/// The prefix of the restored copies' names. Each copy has a new name, because it keeps its revisions only under an unused one.
 const COPY: &str = "restored";
+/// The number of copies so far.
+static COPIES: AtomicU64 = AtomicU64::new(0);
 /// A random restore point is among this many of the newest revisions, so that it is not pruned during the restore.
 const RECENT_REVISIONS: usize = 100;
 
@@ -68,8 +71,10 @@ pub(super) async fn verify_continuous_backup(context: &Context) -> anyhow::Resul
     let url = context.bucket.url(BACKUP_PREFIX);
     let copy_is_gone = retry(async || {
         let list = context.cli.run(&format!("backup list {url}")).await?;
-        let is_live_copy = |group: &Value| group["name"] == COPY && group["deleted"] != true;
-        ensure!(!items(&list["groups"]).iter().any(is_live_copy), "the backup still lists {COPY}");
+        let is_live_copy = |group: &Value| {
+            group["name"].as_str().is_some_and(|name| name.starts_with(COPY)) && group["deleted"] != true
+        };
+        ensure!(!items(&list["groups"]).iter().any(is_live_copy), "the backup still lists a restored copy");
         Ok(())
     });
     copy_is_gone.await?;
@@ -127,7 +132,8 @@ async fn restore(
 ) -> anyhow::Result<i64> {
     let (cli, name) = (&context.cli, &tenant.name);
     let source = at.map_or_else(|| source.to_owned(), |revision| format!("{source} --at {revision}"));
-    let done = cli.run_until_success(&format!("restore {source} --keyspace {name} --rename {COPY}")).await?;
+    let copy = &format!("{COPY}{}", COPIES.fetch_add(1, Ordering::Relaxed));
+    let done = cli.run_until_success(&format!("restore {source} --keyspace {name} --rename {copy}")).await?;
     let revision = if cli.restore_reports_revisions() { done["groups"][0]["revision"].as_i64() } else { at };
     let revision = revision.context("`restore` reported no revision")?;
 
@@ -135,7 +141,7 @@ async fn restore(
     // `root` was restored.
     let root = Credentials { token: None, ..lock(&tenant.root).clone() };
     let has_users = root.user.is_some();
-    let mut session = tenant.session_as(&root.shared(), COPY);
+    let mut session = tenant.session_as(&root.shared(), copy);
     let state = retry(async || match tenant.list(&mut session, revision).await {
         Ok((_, state)) => Ok(Some(state)),
         // The restored revision can no longer be read, which is not a violation. Expiring leases advanced the
@@ -149,7 +155,7 @@ async fn restore(
         lock(&tenant.history).snapshots.push(Snapshot { check: Check::Restores, source, revision, state });
     }
 
-    let description = cli.run_until_success(&format!("keyspace describe {COPY}")).await?;
+    let description = cli.run_until_success(&format!("keyspace describe {copy}")).await?;
     if !limits.iter().any(|limits| limits.describes(&description)) {
         context
             .recorder
@@ -163,7 +169,7 @@ async fn restore(
         [("its former owner", Some(owner)), ("a client without a login", without_login)]
     {
         let Some(credentials) = credentials else { continue };
-        let mut session = tenant.session_as(&credentials.shared(), COPY);
+        let mut session = tenant.session_as(&credentials.shared(), copy);
         let is_refused = retry(async || match session.get(PREFIX).await {
             Ok(_) => Ok(false),
             Err(CallError::Refused(_)) => Ok(true),
@@ -176,6 +182,6 @@ async fn restore(
             }
         }
     }
-    cli.delete(COPY, "0s").await?;
+    cli.delete(copy, "0s").await?;
     Ok(revision)
 }

@@ -132,8 +132,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     assert_eq!((&restored["keyspaces"], &restored["logs"]), (&4.into(), &1.into()), "{restored}");
     assert_eq!((entries(&other, "orders"), revision(&other, "tenant")), expected);
     assert_eq!(entries(&other, "orders").len(), 30);
-    // Repeating the restore changes nothing, even after new writes, because it compares hashes at the saved revisions.
-    other.keys(0, "tenant").try_put("k1", [b'x'; 100]).await.expect("writes");
+    // Repeating the restore changes nothing.
     let again = done(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert_eq!(again["kept"], 5, "{again}");
     // Users were restored too, so a login is required.
@@ -152,11 +151,11 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     let tenant = done(&other, &["keyspace", "describe", "tenant"]);
     done(&other, &["keyspace", "delete", "tenant", "--id", tenant["id"].as_str().expect("an id")]);
     done(&other, &["keyspace", "create", "tenant"]);
-    other.keys(0, "tenant").try_put("k1", [b'x'; 100]).await.expect("writes");
+    let written = other.keys(0, "tenant").try_put("k1", [b'x'; 100]).await.expect("writes");
     let (code, _, error) = run(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert!(
         code == Some(1) && error.contains("keyspace tenant") && error.contains("exists already"),
         "{error}"
     );
-    assert_eq!(revision(&other, "tenant"), 2);
+    assert_eq!(revision(&other, "tenant"), written);
 }

@@ -67,10 +67,13 @@ async fn a_keyspace_rejects_clients_until_its_restore_is_complete() {
         assert!(code.is_none() && error.contains("dies here"), "{error}");
         read(&new, name, "k").await.expect_err("the keyspace must not look empty");
         write(&new, name, "k", "too early").await.expect_err("the keyspace takes no writes");
-        cli.done(&restore);
+        let point = pontoon_node::DriverStep::RestoreGroup.after().to_string();
+        assert_eq!(cli.try_json(&[&restore[..], &["--failure-test", &point]].concat()).0, None);
         assert_eq!(read(&new, name, "k").await.expect("reads"), "saved");
         write(&new, name, "k", "later").await.expect("writes");
-        assert_eq!(cli.done(&restore)["kept"], 1);
+        assert_eq!(cli.done(&restore)["groups"][0]["keeps_later_writes"], true);
+        // That run has finished the restore, so another one is a request for the saved state.
+        cli.refused(&restore, "differ from the saved ones");
         assert_eq!(read(&new, name, "k").await.expect("reads"), "later");
     }
 }

@@ -152,7 +152,7 @@ impl KeyspaceMachine {
             }
             Command::Restore(step) => match settle(restore::execute(&mut self.writer, &step))? {
                 Ok(resumes) => {
-                    if resumes && matches!(step, RestoreStep::Raise { .. }) {
+                    if resumes && matches!(step, RestoreStep::Raise { .. } | RestoreStep::PassFloor { .. }) {
                         self.shared
                             .raised_to
                             .store(self.writer.revision(), std::sync::atomic::Ordering::Release);
@@ -246,7 +246,10 @@ pub(super) fn frees_space(command: &Bytes) -> bool {
         Ok(Command::Restore(RestoreStep::Rewind(step))) => step.action() == RewindAction::Discard,
         // A keyspace can move away from a full disk.
         Ok(Command::Restore(
-            RestoreStep::HandOver(_) | RestoreStep::Fence { .. } | RestoreStep::RaiseTerm(_),
+            RestoreStep::HandOver(_)
+            | RestoreStep::Fence { .. }
+            | RestoreStep::RaiseTerm(_)
+            | RestoreStep::PassFloor { .. },
         )) => true,
         Ok(Command::Put(_) | Command::LeaseGrant(_) | Command::Auth(_) | Command::Restore(_)) => false,
         // Renewals need notes, and a full disk must not end leases.
