@@ -84,13 +84,13 @@ pub use reader::location::BackupLocation;
 pub use reader::restore_point::{Plan, PlanError, RestorePoint, Until};
 pub use reader::survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
 pub use rekey::{RekeyReport, rekey_backup};
-pub use restore::keyspace::{RestoredKeyspace, RevisionBump, clone_keyspace, restore_keyspace};
+pub use restore::keyspace::{RestoredKeyspace, RevisionBump, restore_keyspace};
 pub use restore::log::clone_log;
-pub use restore::{
-    FailedGroup, KeyspaceRestoreOptions, Reached, RestoreMode, RestoreOptions, RestoreReport, restore,
-    restore_keyspace_from_backup, restore_keyspace_from_backup_with, restore_keyspace_from_file,
-    restore_with,
+pub use restore::new_keyspace::{
+    CloneOptions, KeyspaceRestoreOptions, clone_keyspace, restore_keyspace_from_backup,
+    restore_keyspace_from_file,
 };
+pub use restore::{FailedGroup, Reached, RestoreMode, RestoreOptions, RestoreReport, restore, restore_with};
 pub use rewind::scope::RewindScope;
 pub use rewind::{RewindOptions, RewindReport, rewind, rewind_scope};
 pub use session::{Event, Operation, Session};
@@ -100,7 +100,6 @@ pub use standby::{LiftedFence, StandbyTask, lift_fence};
 
 /// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
 pub mod internal {
-    pub use crate::restore::keyspace::clone_without_shards;
     pub use crate::session::calls::{log_in, request};
 }
 

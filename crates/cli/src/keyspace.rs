@@ -18,8 +18,7 @@ pub(crate) mod shard;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use pontoon_archive::GroupKind;
-use pontoon_archive::internal::clone_without_shards;
+use pontoon_archive::{CloneOptions, GroupKind, clone_keyspace};
 use pontoon_cluster::keyspace_name;
 use pontoon_proto::v1::{DescribeKeyspaceRequest, ListKeyspacesRequest, UnfinishedRestore};
 use serde::Serialize;
@@ -256,13 +255,8 @@ async fn run_on_keyspace(command: KeyspaceCommand, global: &Global) -> anyhow::R
         }
         KeyspaceCommand::Restore(args) => restore_one(*args, global).await,
         KeyspaceCommand::Clone { name, new_name, user, without_shards, definition } => {
-            let (session, overrides) = (session(global)?, definition.overrides());
-            let cloned = if without_shards {
-                clone_without_shards(&session, &name, &new_name, user.as_deref(), &overrides).await?
-            } else {
-                pontoon_archive::clone_keyspace(&session, &name, &new_name, user.as_deref(), &overrides)
-                    .await?
-            };
+            let options = CloneOptions { user, overrides: definition.overrides(), without_shards };
+            let cloned = clone_keyspace(&session(global)?, &name, &new_name, &options).await?;
             print_restored(&cloned, global)
         }
         KeyspaceCommand::Usage(args) => crate::keys::usage::run(args, global).await,

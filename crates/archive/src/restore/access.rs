@@ -43,14 +43,16 @@ impl<'a> RemovedAccess<'a> {
     /// Closes the saved keyspace `name` if the cluster has closed a keyspace of that name.
     pub(super) fn keep_closed(&self, name: &str, is_closed: &mut bool) {
         if !*is_closed && Removal::Keyspace(name).is_in(&self.digests) {
-            self.session.note(&format!("the saved keyspace {name} was open, and is restored as closed, because this cluster has closed {name}"));
+            self.session.note(&format!(
+                "{name} was saved as open, and is restored as closed, because this cluster has closed {name}"
+            ));
             *is_closed = true;
         }
     }
 
-    /// Like [`Self::keep_closed`], for all keyspaces of a backup.
+    /// Like [`Self::keep_closed`], for all keyspaces and logs of a backup.
     pub(super) fn keep_all_closed(&self, backup: &mut Selection) {
-        for (group, _) in backup.groups.iter_mut().filter(|(group, _)| !group.is_log) {
+        for (group, _) in &mut backup.groups {
             self.keep_closed(&group.name, &mut group.is_closed);
         }
     }

@@ -1,14 +1,12 @@
 //! Creates a keyspace from a snapshot, through the loader. Every restore, clone and import goes through this module.
 
-use std::io::Write as _;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use pontoon_cluster::UsageError;
 use pontoon_kv::internal::Loader;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::RestoreCommand;
-use pontoon_proto::v1::{NewKeyspace, OpenResponse};
+use pontoon_proto::v1::OpenResponse;
 use ring::digest::{Context, SHA256};
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -18,9 +16,8 @@ use crate::error::Error;
 use crate::format::{Hex, SAFE_BUMP};
 use crate::loader::claim::Claim;
 use crate::session::Session;
-use crate::snapshot::definition::{KeyspaceSpec, Overrides};
-use crate::snapshot::download::SnapshotStream;
-use crate::snapshot::{Scratch, Source};
+use crate::snapshot::Source;
+use crate::snapshot::definition::KeyspaceSpec;
 
 /// The time for which a request of a restore is repeated through elections and the loss of stores.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
@@ -90,7 +87,7 @@ impl Attempt {
     }
 }
 
-/// The result of [`restore_keyspace`] and [`clone_keyspace`].
+/// The result of [`restore_keyspace`] and [`crate::clone_keyspace`].
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct RestoredKeyspace {
@@ -129,77 +126,6 @@ pub async fn restore_keyspace(
 ) -> Result<RestoredKeyspace, Error> {
     Box::pin(shards::check_names(session, &wanted.definition, &[])).await?;
     Ok(restore_from(wanted, from, Attempt::new(bump, import), session).await?)
-}
-
-/// Copies a live keyspace with its history, definition and shards. `user` is `NAME:PASSWORD`, for a caller that is not an admin.
-///
-/// # Errors
-/// The original cannot be read, or as for [`restore_keyspace`].
-pub async fn clone_keyspace(
-    session: &Session,
-    name: &str,
-    new_name: &str,
-    user: Option<&str>,
-    overrides: &Overrides,
-) -> Result<RestoredKeyspace, Error> {
-    let original = shards::describe(session, name).await?.unwrap_or_default();
-    let copies = original.shards.iter().map(|shard| shards::renamed(shard, new_name));
-    let copies = copies.collect::<anyhow::Result<Vec<_>>>()?;
-    if !copies.is_empty() {
-        shards::check_unused(session, new_name).await?;
-    }
-    let parent = NewKeyspace { name: new_name.to_owned(), ..NewKeyspace::default() };
-    Box::pin(shards::check_names(session, &parent, &copies)).await?;
-    Box::pin(shards::note_unrecorded(session, name, "cloned")).await?;
-    for (shard, copy) in original.shards.iter().zip(&copies) {
-        let source = fingerprint(&[&original.id.to_le_bytes(), shard.as_bytes()]);
-        let clone = async {
-            let (_file, from) = download(session, shard, user).await?;
-            let mut wanted = shards::overrides(overrides).apply(copy, from.definition());
-            wanted.set_parent(new_name);
-            restore_from(
-                &wanted,
-                from,
-                Attempt { source, ..Attempt::new(RevisionBump::default(), None) },
-                session,
-            )
-            .await
-        };
-        shards::copy_once(session, copy, source, clone).await?;
-    }
-    let (_file, from) = download(session, name, user).await?;
-    let wanted = overrides.apply(new_name, from.definition());
-    let cloned = restore_from(&wanted, from, Attempt::new(RevisionBump::default(), None), session).await?;
-    shards::check_recorded(session, new_name, &copies).await?;
-    Ok(RestoredKeyspace { shards: copies, ..cloned })
-}
-
-/// Like [`clone_keyspace`], for the keyspace alone.
-///
-/// # Errors
-/// As for [`clone_keyspace`].
-pub async fn clone_without_shards(
-    session: &Session,
-    name: &str,
-    new_name: &str,
-    user: Option<&str>,
-    overrides: &Overrides,
-) -> Result<RestoredKeyspace, Error> {
-    let (_file, source) = download(session, name, user).await?;
-    let wanted = overrides.apply(new_name, source.definition());
-    restore_keyspace(session, &wanted, source, RevisionBump::default(), None).await
-}
-
-/// Saves a live keyspace to a temporary file, and opens that.
-async fn download(session: &Session, name: &str, user: Option<&str>) -> anyhow::Result<(Scratch, Source)> {
-    let mut file = Scratch::new()?;
-    let download = SnapshotStream::as_cluster(name, user, session).await?;
-    if download.departure().await.is_some() {
-        session.note(&format!("warning: {name} is fenced here, so its clone lacks any writes that another cluster has taken since"));
-    }
-    download.write(async |bytes, _| file.write_all(&bytes).with_context(Scratch::trouble)).await?;
-    let source = Source::open(file.path(), true)?;
-    Ok((file, source))
 }
 
 /// Applies the definition in `wanted` to an existing empty keyspace, or creates one that serves clients at once.

@@ -47,6 +47,12 @@ async fn look(session: &Session, name: &str) -> anyhow::Result<Option<LoadLogRes
     session.call(Retry::Idempotent, look).await
 }
 
+/// Whether the registry records the file at `path` as the source of the log `name`.
+pub(super) async fn was_loaded_from(session: &Session, name: &str, path: &Path) -> anyhow::Result<bool> {
+    let source = SavedLog::read(path)?.source()?;
+    Ok(look(session, name).await?.is_some_and(|found| found.source == source))
+}
+
 /// Records the source of the log `name`, or of the next one with that name; 0 removes the record.
 async fn announce(session: &Session, name: &str, source: u64) -> anyhow::Result<()> {
     let request = ExpectRestoreRequest { name: name.to_owned(), source };

@@ -1,9 +1,6 @@
-//! Finds a keyspace's shards, copies them for a restore or a clone, and keeps a load from joining the keyspaces of two tenants.
-//!
-//! A command that creates one tenant copies the shards first. The parent's existence then shows that the tenant is complete,
-//! and a repeated command keeps the shards that an interrupted one has finished.
+//! Finds a keyspace's shards, and keeps a load from joining the keyspaces of two tenants.
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use pontoon_cluster::UsageError;
 use pontoon_kv::internal::Ownership;
 use pontoon_node::meta::check_group_name;
@@ -16,7 +13,7 @@ use crate::error::unusable;
 use crate::now_ms;
 use crate::operators::has_separate_owner;
 use crate::session::{Retry, Session, Store, is_denied, within};
-use crate::snapshot::definition::{self, Overrides};
+use crate::snapshot::definition;
 
 /// A description of all keyspaces may take this many times as long as a unary call.
 const LISTING_TIMEOUT_FACTOR: u32 = 6;
@@ -166,34 +163,12 @@ pub(super) fn renamed(shard: &str, parent: &str) -> anyhow::Result<String> {
     Ok(name)
 }
 
-/// Returns the overrides of a shard. It keeps its own limits.
-pub(super) fn overrides(parent: &Overrides) -> Overrides {
-    Overrides { limits: None, ..*parent }
-}
-
-/// Fails if the keyspace `name` has data, so that it would get another tenant's shards.
+/// Fails if the keyspace `name` has data.
 pub(super) async fn check_unused(session: &Session, name: &str) -> anyhow::Result<()> {
     if session.connect().await?.look(name).await?.as_ref().is_some_and(is_used) {
         bail!("{name:?} exists already; choose another name");
     }
     Ok(())
-}
-
-/// Runs `copy`, unless an earlier command has filled the shard `name` from `source`.
-pub(super) async fn copy_once<T>(
-    session: &Session,
-    name: &str,
-    source: u64,
-    copy: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<()> {
-    let found = session.connect().await?.look(name).await?;
-    if found.is_some_and(|found| found.source == source && !Ownership::of(&found).is_incoming()) {
-        return Ok(());
-    }
-    Box::pin(copy)
-        .await
-        .map(drop)
-        .with_context(|| format!("the shard {name} (--without-shards leaves it out)"))
 }
 
 /// Warns about the copies in `shards` that the cluster does not know as shards of `parent`.

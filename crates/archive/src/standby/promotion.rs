@@ -291,7 +291,7 @@ impl<'a> Promoter<'a> {
                 let Some(point) = download.locate(group.id).await? else { return Ok(()) };
                 let name = audit_name(catalogue.groups.iter());
                 let data = Data::Pieces(bucket.clone(), point);
-                Box::pin(restore_group(session, (group, &data), (&name, None), None, RestoreMode::default()))
+                Box::pin(restore_group(session, (group, &data), &name, None, RestoreMode::default()))
                     .await
                     .map(drop)
             };

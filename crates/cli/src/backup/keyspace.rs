@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Args;
 use pontoon_archive::snapshot::Source;
 use pontoon_archive::{
-    BackupLocation, KeyspaceRestoreOptions, RestoredKeyspace, Until, restore_keyspace_from_backup_with,
+    BackupLocation, KeyspaceRestoreOptions, RestoredKeyspace, Until, restore_keyspace_from_backup,
     restore_keyspace_from_file,
 };
 use pontoon_cluster::{UsageError, keyspace_name};
@@ -117,8 +117,8 @@ pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) 
         backup => {
             warn_about_users();
             let (saved_name, at, history) = (args.saved_name, args.at.unwrap_or_default(), args.history);
-            let options = KeyspaceRestoreOptions { saved_name, at, history, overrides, ..Default::default() };
-            restore_keyspace_from_backup_with(
+            let options = KeyspaceRestoreOptions { saved_name, at, history, overrides };
+            restore_keyspace_from_backup(
                 &asking_session(global, args.mode.yes)?,
                 &args.access.open(backup)?,
                 name,

@@ -93,8 +93,10 @@ fn report(done: &RestoreReport, global: &Global) -> anyhow::Result<()> {
         let line = |g: &Reached| {
             if g.keeps_later_writes {
                 return format!(
-                    "keyspace {} is left as it is, with any writes after the saved revision {}\n",
-                    g.name, g.revision
+                    "{} {} is left as it is, with any writes after the saved revision {}\n",
+                    g.kind.noun(),
+                    g.name,
+                    g.revision
                 );
             }
             let verb = if d.dry_run && !g.kept { "would be" } else { "is" };

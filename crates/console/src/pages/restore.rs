@@ -221,8 +221,8 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
     };
     let (sender, notes) = mpsc::channel();
     let session = site.archive_session(&req.caller.without_user()).on_event(move |event| match event {
-        // Drop the first progress note, "1 of 1: …", which only counts the keyspaces.
-        Event::Note(text) if !text.starts_with("1 of 1:") => drop(sender.send(text.to_owned())),
+        // Drop the notes that only announce a keyspace.
+        Event::Note(text) if !text.starts_with("restoring revision ") => drop(sender.send(text.to_owned())),
         _ => {}
     });
     let job = site.console.0.jobs.start(&operator, {

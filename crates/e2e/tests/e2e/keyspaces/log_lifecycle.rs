@@ -128,7 +128,7 @@ async fn a_copy_keeps_the_indexes_and_the_definition_and_fails_the_reader_of_a_l
     // One of the stores has no replica, and forwards.
     assert_eq!(cluster.cli(1).done(&["restore", backup, "--keyspace", "events"])["logs"], 1);
     let new = Vec::from_iter((0..8).map(|n| format!("new {n}")).map(|data| (append(&cli, &data), data)));
-    assert_eq!(cli.done(&["restore", backup, "--keyspace", "events"])["kept"], 1);
+    cli.refused(&["restore", backup, "--keyspace", "events"], "exists already");
     let all = [&kept[..], &new].concat();
     for cli in [cluster.cli(0), cluster.cli(1)] {
         assert_eq!(read(&cli, "events", indexes[6]), all);
