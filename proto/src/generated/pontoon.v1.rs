@@ -627,6 +627,10 @@ pub struct OpenRequest {
     /// has changed since.
     #[prost(uint64, tag = "1")]
     pub pieces: u64,
+    /// The data continues the history of the last keyspace with this name. If it has reached that keyspace's revision, the
+    /// revision is not raised and nothing is compacted. Since 0.5.0.
+    #[prost(bool, tag = "220")]
+    pub continues_history: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenResponse {
@@ -9399,18 +9403,57 @@ pub struct DescribeRecoveryResponse {
     pub omitted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRevocationsRequest {}
+pub struct DescribePositionRequest {
+    /// The keyspace's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribePositionResponse {
+    /// The keyspace's revision.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The `raft_term` of its response headers.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// No replica is further ahead. False if the keyspace has no quorum.
+    #[prost(bool, tag = "3")]
+    pub is_current: bool,
+    /// The keyspace is being loaded, and has never served a client.
+    #[prost(bool, tag = "4")]
+    pub is_incoming: bool,
+    /// A move or a standby has fenced the keyspace.
+    #[prost(bool, tag = "5")]
+    pub has_left: bool,
+    /// The serial number of the last floor that the keyspace has passed. A floor is the position of an earlier keyspace with
+    /// one of its names.
+    #[prost(uint64, tag = "6")]
+    pub passed_floor: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRevocationsRequest {
+    /// Also return `removed_access`.
+    #[prost(bool, tag = "220")]
+    pub with_removed_access: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListRevocationsResponse {
     /// The revoked certificates.
     #[prost(message, repeated, tag = "1")]
     pub certificates: ::prost::alloc::vec::Vec<KeyspaceCertificate>,
+    /// Opaque digests of the names of operators that have lost access, and of keyspaces that are or were closed. Since 0.5.0.
+    #[prost(fixed64, repeated, tag = "220")]
+    pub removed_access: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AddRevocationsRequest {
     /// The certificates to revoke.
     #[prost(message, repeated, tag = "1")]
     pub certificates: ::prost::alloc::vec::Vec<KeyspaceCertificate>,
+    /// Digests from another cluster, as in `ListRevocationsResponse`. Later restores do not bring that access back. They are
+    /// ignored before the cluster version 0.5.
+    #[prost(fixed64, repeated, tag = "220")]
+    pub removed_access: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddRevocationsResponse {}
@@ -9697,6 +9740,16 @@ pub mod disaster_recovery_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/DescribeRecovery").await
         }
+        /// Returns how far a keyspace's clients may have come. A store asks for it before the keyspace gives up a name.
+        pub async fn describe_position(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribePositionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribePositionResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/DescribePosition").await
+        }
         /// Lists the revoked certificates that no keyspace lists, because theirs was deleted.
         pub async fn list_revocations(
             &mut self,
@@ -9768,6 +9821,14 @@ pub mod disaster_recovery_server {
             request: tonic::Request<super::DescribeRecoveryRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DescribeRecoveryResponse>,
+            tonic::Status,
+        >;
+        /// Returns how far a keyspace's clients may have come. A store asks for it before the keyspace gives up a name.
+        async fn describe_position(
+            &self,
+            request: tonic::Request<super::DescribePositionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribePositionResponse>,
             tonic::Status,
         >;
         /// Lists the revoked certificates that no keyspace lists, because theirs was deleted.
@@ -9899,6 +9960,18 @@ pub mod disaster_recovery_server {
                     let inner = self.inner.clone();
                     crate::unary::answer(limits, req, move |request| async move {
                         <T as DisasterRecovery>::describe_recovery(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.DisasterRecovery/DescribePosition" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as DisasterRecovery>::describe_position(&inner, request).await
                     })
                 }
                 "/pontoon.v1.DisasterRecovery/ListRevocations" => {
