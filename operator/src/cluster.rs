@@ -253,7 +253,8 @@ impl Cluster {
 
     /// Starts the removal of a store.
     pub async fn kick(&self, store: u64) -> Result<()> {
-        call!(self.admin, AdminClient.kick_store, api::KickStoreRequest { store: format!("{store:016x}") })?;
+        let request = api::KickStoreRequest { store: format!("{store:016x}"), detach: true };
+        call!(self.admin, AdminClient.kick_store, request)?;
         Ok(())
     }
 

@@ -22,6 +22,9 @@ pub const CAUSE: &str = "pontoon-cause";
 /// In a response of the admin API: the store reached no quorum of the registry, so the response may lack recent changes.
 pub const STALE: &str = "pontoon-stale";
 
+/// In an UNAVAILABLE error: the change is recorded and continues, but does not hold yet. Repeating the call waits again.
+pub const PENDING: &str = "pontoon-pending";
+
 /// Marks a request of `pontoon explain`, which does not count as a request of the keyspace's clients.
 pub const PROBE: &str = "pontoon-probe";
 

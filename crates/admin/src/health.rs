@@ -175,8 +175,11 @@ impl AdminService {
         request: &api::HealthRequest,
     ) -> api::HealthResponse {
         let (cluster, store, registry) = (self.header.cluster, self.header.store.0, self.registry());
-        let counts = |other: &&StoreRecord| {
-            other.store != store && matches!(other.state(), StoreState::Member | StoreState::Leaving)
+        let alive = pontoon_cluster::observed(&self.node).alive;
+        let counts = |other: &&StoreRecord| match other.state() {
+            StoreState::Member | StoreState::Leaving => other.store != store,
+            StoreState::Kicked => other.store != store && alive.contains(&other.store),
+            StoreState::Joining | StoreState::Reserved => false,
         };
         let others = registry.stores.values().filter(counts);
         let query = api::HealthRequest { alone: true, ..request.clone() };

@@ -152,6 +152,7 @@ impl Keyspaces for AdminService {
         &self,
         request: Request<api::UpdateKeyspaceRequest>,
     ) -> Result<Response<api::KeyspaceDescription>, Status> {
+        let deadline = pontoon_kv::pending::deadline(&request);
         let (_, caller, update) = request.into_parts();
         let Some(api::NewKeyspace { name, .. }) = &update.definition else {
             return Err(Status::invalid_argument(
@@ -163,7 +164,11 @@ impl Keyspaces for AdminService {
             let nothing = || "the request changes nothing; list the fields to change in `fields`".to_owned();
             Some(change).filter(|change| *change != KeyspaceChange::default()).ok_or_else(nothing)
         };
-        let record = self.update(&caller, name, change).await?;
+        let mut record = self.update(&caller, name, change).await?;
+        if !update.detach {
+            let change = KeyspaceChange::new(&update, record.aliases()).map_err(Status::invalid_argument)?;
+            record = self.until_updated(record.id(), &change, deadline).await?;
+        }
         Ok(Response::new(self.description(&record).await))
     }
 
@@ -237,7 +242,6 @@ impl Keyspaces for AdminService {
         &self,
         request: Request<api::MoveRequest>,
     ) -> Result<Response<api::MoveResponse>, Status> {
-        let (_, extensions, request) = request.into_parts();
-        Ok(Response::new(self.move_replica(&extensions, request).await?))
+        Ok(Response::new(self.move_replica(request).await?))
     }
 }

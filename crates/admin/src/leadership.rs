@@ -1,14 +1,17 @@
-//! The calls that move a group's leadership.
+//! The calls that move a group's leadership, or change its election timeout.
+//!
+//! A leader that is cut off takes itself for the leader for a while, so each success is confirmed with a quorum.
 
 use std::time::{Duration, Instant};
 
+use pontoon_cluster::internal::wait_until;
+use pontoon_kv::pending;
+use pontoon_node::meta::internal::Wait;
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tonic::{Request, Response, Status};
 
 use super::{AdminService, LEADER_TIMEOUT};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn not_moved() -> Status {
     Status::deadline_exceeded("leadership has not moved; is the target up and caught up?")
@@ -137,16 +140,32 @@ impl AdminService {
         group: GroupId,
         fits: impl Fn(StoreId, u64) -> bool,
     ) -> Result<(u64, u64), Status> {
-        let moved = async {
-            loop {
-                if let Some((term, Some(leader))) = self.node.leadership(group)
-                    && fits(leader, term)
-                {
-                    return (leader.0, term);
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(LEADER_TIMEOUT, moved).await.map_err(|_| not_moved())
+        let moved = tokio::time::timeout(LEADER_TIMEOUT, self.node.confirmed_leader(group, fits)).await;
+        moved.map(|(leader, term)| (leader.0, term)).map_err(|_| not_moved())
+    }
+
+    pub(super) async fn election_timer_changed(
+        &self,
+        mut request: Request<api::ChangeElectionTimerRequest>,
+    ) -> Result<Response<api::ChangeElectionTimerResponse>, Status> {
+        let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
+        let (millis, deadline) = (request.get_ref().election_timer_ms, pending::deadline(&request));
+        if let Some(mut leader) = self.forward_to_leader(group, &mut request).await? {
+            return leader.change_election_timer(request).await;
+        }
+        let in_force = || async { Some(self.node.group_status(group).await?.core.election_timer_ms) };
+        if !matches!(tokio::time::timeout_at(deadline, self.node.read_barrier(group)).await, Ok(Ok(_))) {
+            return Err(Status::unavailable("the group has no leader with a quorum; try again"));
+        }
+        let before_ms = in_force().await.ok_or_else(|| Status::unavailable("the store is stopping"))?;
+        if before_ms != millis {
+            self.node.change_election_timer(group, millis).await.map_err(Status::failed_precondition)?;
+            let uncommitted =
+                || Wait::Pending("the change is in the leader's log, and not committed".to_owned());
+            let committed =
+                wait_until(deadline, || async { (in_force().await != Some(millis)).then(uncommitted) });
+            committed.await.map_err(|wait| pending::status(&wait))?;
+        }
+        Ok(Response::new(api::ChangeElectionTimerResponse { before_ms, election_timer_ms: millis }))
     }
 }

@@ -48,6 +48,7 @@ mod operators;
 mod owners;
 mod permits;
 mod placement;
+mod propagation;
 mod quorum_recovery;
 mod recovery;
 mod reflection;
@@ -312,22 +313,25 @@ impl Admin for AdminService {
         Ok(Response::new(api::ListStoresResponse { cluster, stores }))
     }
 
-    async fn leave(&self, _: Request<api::LeaveRequest>) -> Result<Response<api::LeaveResponse>, Status> {
-        Ok(Response::new(self.leave_cluster().await?))
+    async fn leave(
+        &self,
+        request: Request<api::LeaveRequest>,
+    ) -> Result<Response<api::LeaveResponse>, Status> {
+        Ok(Response::new(self.leave_cluster(request).await?))
     }
 
     async fn kick_store(
         &self,
         request: Request<api::KickStoreRequest>,
     ) -> Result<Response<api::KickStoreResponse>, Status> {
-        Ok(Response::new(self.kick(&request.into_inner().store).await?))
+        Ok(Response::new(self.kick(request).await?))
     }
 
     async fn list_moves(
         &self,
         request: Request<api::ListMovesRequest>,
     ) -> Result<Response<api::ListMovesResponse>, Status> {
-        Ok(Response::new(self.moves(request.into_inner().store)))
+        Ok(Response::new(self.moves(request).await?))
     }
 
     async fn create_keyspace(
@@ -454,36 +458,9 @@ impl Admin for AdminService {
 
     async fn change_election_timer(
         &self,
-        mut request: Request<api::ChangeElectionTimerRequest>,
+        request: Request<api::ChangeElectionTimerRequest>,
     ) -> Result<Response<api::ChangeElectionTimerResponse>, Status> {
-        let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
-        let millis = request.get_ref().election_timer_ms;
-        if let Some(mut leader) = self.forward_to_leader(group, &mut request).await? {
-            return leader.change_election_timer(request).await;
-        }
-        let in_force = async || {
-            let status = self.node.group_status(group).await;
-            status
-                .map(|status| status.core.election_timer_ms)
-                .ok_or_else(|| Status::unavailable("the store is stopping"))
-        };
-        let before_ms = in_force().await?;
-        let answer = |election_timer_ms| api::ChangeElectionTimerResponse { before_ms, election_timer_ms };
-        if before_ms == millis {
-            return Ok(Response::new(answer(millis)));
-        }
-        self.node.change_election_timer(group, millis).await.map_err(Status::failed_precondition)?;
-        let changed = async {
-            while in_force().await? != millis {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            Ok(Response::new(answer(millis)))
-        };
-        tokio::time::timeout(LEADER_TIMEOUT, changed).await.map_err(|_| {
-            Status::deadline_exceeded(
-                "the change is in the leader's log and not committed yet; retry, or see `status`",
-            )
-        })?
+        self.election_timer_changed(request).await
     }
 
     async fn set_backlog_threshold(

@@ -39,9 +39,11 @@ impl Limits for AdminService {
         &self,
         request: Request<api::SetLimitsRequest>,
     ) -> Result<Response<api::SetLimitsResponse>, Status> {
+        let deadline = pontoon_kv::pending::deadline(&request);
         let (_, caller, api::SetLimitsRequest { name, change }) = request.into_parts();
         let change = KeyspaceChange { limits: change, ..KeyspaceChange::default() };
-        let record = self.update(&caller, &name, |_| Ok(change)).await?;
+        let record = self.update(&caller, &name, |_| Ok(change.clone())).await?;
+        let record = self.until_updated(record.id(), &change, deadline).await?;
         Ok(Response::new(api::SetLimitsResponse { limits: Some(record.limits.unwrap_or_default()) }))
     }
 

@@ -1,9 +1,13 @@
 //! `pontoon.v1.Placement`: keyspace settings, drains, and whether a store may stop.
 
+use pontoon_cluster::internal::wait_until;
 use pontoon_cluster::maintenance::{Stop, Verdict, check_stop};
-use pontoon_cluster::observed;
+use pontoon_cluster::{observed, reached};
+use pontoon_kv::pending;
+use pontoon_node::internal::reported_leads;
+use pontoon_node::meta::internal::Wait;
 use pontoon_node::meta::meta_command::{Change, DrainStore};
-use pontoon_node::meta::{KeyspaceChange, Registry, movable_replicas};
+use pontoon_node::meta::{KeyspaceChange, Observed, Registry, movable_replicas};
 use pontoon_proto::v1::placement_server::Placement;
 use pontoon_proto::v1::{self as api};
 use tonic::{Request, Response, Status};
@@ -21,6 +25,33 @@ impl AdminService {
         let stays_up = |store| alive.contains(&store) && registry.permit(store).is_none();
         registry.placed(&change, stays_up).unwrap_or(change)
     }
+
+    /// Returns the number of groups that a store leads, as it last reported on its link; 0 if it is down.
+    fn leaders_on(&self, store: u64) -> u64 {
+        let links = self.node.transport().links();
+        let reported =
+            reported_leads(&links).get(&store).copied().filter(|_| reached(&links).contains(&store));
+        (if store == self.header.store.0 { self.node.groups_led() } else { reported.unwrap_or(0) }) as u64
+    }
+
+    /// Returns the reason why the drain of a store is not complete; `None` once it is, or has been ended.
+    fn drain_wait(&self, store: u64) -> Option<Wait> {
+        let registry = self.registry();
+        let replicas = replicas_to_drain(&registry, store);
+        let leaders = self.leaders_on(store).saturating_sub(sole_voter(&registry, store));
+        let name = registry.store_name(store);
+        (registry.sites.is_draining(store) && replicas + leaders > 0).then(|| {
+            Wait::Pending(format!(
+                "{replicas} replicas and {leaders} leaders are still to move off store {name}"
+            ))
+        })
+    }
+}
+
+/// Counts the replicas that a drain has yet to move. A store that is down only delays their moves.
+fn replicas_to_drain(registry: &Registry, store: u64) -> u64 {
+    let all_up = Observed { alive: registry.stores.keys().copied().collect(), ..Observed::default() };
+    movable_replicas(registry, &all_up, store) as u64
 }
 
 fn sole_voter(registry: &Registry, store: u64) -> u64 {
@@ -37,10 +68,12 @@ impl Placement for AdminService {
         &self,
         request: Request<api::SetKeyspaceRequest>,
     ) -> Result<Response<api::SetKeyspaceResponse>, Status> {
+        let deadline = pending::deadline(&request);
         let (_, caller, settings) = request.into_parts();
         let name = settings.name.clone();
         let change = KeyspaceChange { settings: Some(settings), ..KeyspaceChange::default() };
-        let record = self.update(&caller, &name, |_| Ok(change)).await?;
+        let record = self.update(&caller, &name, |_| Ok(change.clone())).await?;
+        let record = self.until_updated(record.id(), &change, deadline).await?;
         Ok(Response::new(api::SetKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
     }
 
@@ -48,12 +81,22 @@ impl Placement for AdminService {
         &self,
         request: Request<api::DrainStoreRequest>,
     ) -> Result<Response<api::DrainStoreResponse>, Status> {
-        let api::DrainStoreRequest { store, undo } = request.into_inner();
+        let deadline = pending::deadline(&request);
+        let api::DrainStoreRequest { store, undo, detach } = request.into_inner();
         self.catch_up().await;
         let store = self.resolve_store(&store)?;
         let reply = self.change(Change::DrainStore(DrainStore { store: store.store, undo })).await?;
         if !reply.is_done() {
             return Err(Status::not_found(reply.error));
+        }
+        if !undo && !detach {
+            let drained = wait_until(deadline, || async { self.drain_wait(store.store) }).await;
+            drained.map_err(|wait| pending::status(&wait))?;
+            if !self.registry().sites.is_draining(store.store) {
+                return Err(Status::aborted(
+                    "a concurrent request has ended the drain, or removed the store",
+                ));
+            }
         }
         Ok(Response::new(api::DrainStoreResponse { store: store.store, name: store.name }))
     }
@@ -74,8 +117,8 @@ impl Placement for AdminService {
             unavailable: Some(unavailable),
             unfit: reasons,
             replicas: registry.replicas_on(store) as u64,
-            movable_replicas: movable_replicas(&registry, &observed(&self.node), store) as u64,
-            leaders: report.map_or(0, |report| report.leaders),
+            movable_replicas: replicas_to_drain(&registry, store),
+            leaders: report.map_or_else(|| self.leaders_on(store), |report| report.leaders),
             sole_voter: sole_voter(&registry, store),
             grants_permits: true,
         }))

@@ -1,57 +1,122 @@
-//! Calls that make a store leave or kick it, and that report the resulting replica moves.
+//! Calls that remove a store, and that report the resulting replica moves.
 
-use pontoon_cluster::{is_settled, observed};
-use pontoon_kv::consensus::DIALLED_AGAIN;
-use pontoon_node::meta::{ReplicaState, may_go, meta_command};
+use std::time::Duration;
+
+use pontoon_cluster::internal::{RemovalError, begin_removal, removal_wait, wait_until};
+use pontoon_cluster::is_settled;
+use pontoon_kv::pending;
+use pontoon_node::meta::internal::Wait;
+use pontoon_node::meta::{RemovedStore, ReplicaState, StoreRecord};
 use pontoon_proto::v1 as api;
-use tonic::Status;
+use tokio::time::Instant;
+use tonic::{Request, Status};
 
-use super::AdminService;
+use super::{AdminService, registry_result};
 
 impl AdminService {
-    pub(super) async fn leave_cluster(&self) -> Result<api::LeaveResponse, Status> {
-        self.remove(self.header.store.0, false).await?;
+    pub(super) async fn leave_cluster(
+        &self,
+        request: Request<api::LeaveRequest>,
+    ) -> Result<api::LeaveResponse, Status> {
+        let deadline = (!request.get_ref().detach).then(|| pending::deadline(&request));
+        self.remove(self.header.store.0, false, deadline).await?;
         Ok(api::LeaveResponse { store: self.header.store.0, name: self.header.name.clone() })
     }
 
-    pub(super) async fn kick(&self, text: &str) -> Result<api::KickStoreResponse, Status> {
-        self.catch_up().await;
-        let gone = |(id, gone): &(&u64, &pontoon_node::meta::RemovedStore)| {
-            gone.name == text || format!("{id:016x}") == text.to_ascii_lowercase()
+    pub(super) async fn kick(
+        &self,
+        request: Request<api::KickStoreRequest>,
+    ) -> Result<api::KickStoreResponse, Status> {
+        let deadline = (!request.get_ref().detach).then(|| pending::deadline(&request));
+        let (store, name) = self.store_to_remove(&request.get_ref().store).await?;
+        let gone = self.registry().removed.contains_key(&store) || self.remove(store, true, deadline).await?;
+        Ok(api::KickStoreResponse { store, name, gone })
+    }
+
+    /// Returns the id and the name of the store that `text` names. The request may be a retry, so a store that is being removed
+    /// takes precedence over a successor with its name or address, and a removed store is found too.
+    async fn store_to_remove(&self, text: &str) -> Result<(u64, String), Status> {
+        let is_named = |id: u64, name: &str| {
+            !text.is_empty() && (name == text || format!("{id:016x}").eq_ignore_ascii_case(text))
         };
-        let meant = match self.resolve_store(text) {
-            Ok(store) => store,
-            Err(unknown) => {
-                // The store may already have been removed, if this request is a retry after a lost response.
-                let registry = self.registry();
-                let found = registry.removed.iter().find(gone);
-                let Some((id, gone)) = found else { return Err(unknown) };
-                return Ok(api::KickStoreResponse { store: *id, name: gone.name.clone(), gone: true });
+        let departing = || {
+            let is_meant =
+                |it: &&StoreRecord| it.goes() && (is_named(it.store, &it.name) || it.peer_address == text);
+            self.registry().stores.values().find(is_meant).map(|it| (it.store, it.name.clone()))
+        };
+        // A departing store loses its replica of the registry, and cannot catch up from then on.
+        if let Some(own) = departing().filter(|(store, _)| *store == self.header.store.0) {
+            return Ok(own);
+        }
+        self.require_current().await?;
+        if let Some(departing) = departing() {
+            return Ok(departing);
+        }
+        self.resolve_store(text).map(|it| (it.store, it.name)).or_else(|unknown| {
+            let is_meant = |(id, gone): &(&u64, &RemovedStore)| is_named(**id, &gone.name);
+            self.registry()
+                .removed
+                .iter()
+                .find(is_meant)
+                .map(|(id, gone)| (*id, gone.name.clone()))
+                .ok_or(unknown)
+        })
+    }
+
+    /// Starts a store's removal, and waits for its end until `deadline`, if there is one. Returns whether it is complete.
+    async fn remove(&self, store: u64, kick: bool, deadline: Option<Instant>) -> Result<bool, Status> {
+        match begin_removal(&self.node, &self.registry, store, kick).await {
+            Ok(()) => {}
+            Err(RemovalError::Unsafe(why)) => {
+                return Err(Status::failed_precondition(format!(
+                    "store {store:016x} cannot be removed now: {why}"
+                )));
             }
+            Err(RemovalError::Missing(error)) => return Err(Status::not_found(error)),
+            Err(RemovalError::Last(error)) => return Err(Status::failed_precondition(error)),
+            Err(RemovalError::Propose(error)) => return registry_result(Err(error)),
+        }
+        match (self.until_removed(store, deadline.unwrap_or_else(Instant::now)).await, deadline) {
+            (Err(wait), Some(_)) => Err(pending::status(&wait)),
+            (removed, _) => Ok(removed.is_ok()),
+        }
+    }
+
+    async fn until_removed(&self, store: u64, deadline: Instant) -> Result<(), Wait> {
+        wait_until(deadline, || async { removal_wait(&self.node, &self.registry, store) }).await
+    }
+
+    pub(super) async fn moves(
+        &self,
+        request: Request<api::ListMovesRequest>,
+    ) -> Result<api::ListMovesResponse, Status> {
+        let api::ListMovesRequest { store, wait_ms } = *request.get_ref();
+        let deadline = pending::deadline(&request);
+        let knows = |registry: &pontoon_node::meta::Registry| {
+            registry.stores.contains_key(&store) || registry.removed.contains_key(&store)
         };
-        self.remove(meant.store, true).await?;
-        let gone = !self.registry().stores.contains_key(&meant.store);
-        Ok(api::KickStoreResponse { store: meant.store, name: meant.name, gone })
+        // Callers take a store that is not known for removed, so the local registry must not merely lag.
+        if store != 0 && !knows(&self.registry()) {
+            self.require_current().await?;
+        }
+        let Some(goes) = self.registry().stores.get(&store).map(StoreRecord::goes) else {
+            return Ok(self.moves_of(store));
+        };
+        if !goes {
+            return Ok(api::ListMovesResponse { known: true, ..self.moves_of(store) });
+        }
+        let deadline = Instant::now()
+            .checked_add(Duration::from_millis(wait_ms))
+            .map_or(deadline, |at| at.min(deadline));
+        Ok(match self.until_removed(store, deadline).await {
+            Ok(()) => api::ListMovesResponse::default(),
+            Err(wait) => {
+                api::ListMovesResponse { known: true, pending: wait.to_string(), ..self.moves_of(store) }
+            }
+        })
     }
 
-    async fn remove(&self, store: u64, kick: bool) -> Result<(), Status> {
-        let look = || may_go(&self.registry(), &observed(&self.node), store);
-        if look().is_err() {
-            tokio::time::sleep(DIALLED_AGAIN).await;
-            look().map_err(|why| {
-                Status::failed_precondition(format!("store {store:016x} cannot be removed now: {why}"))
-            })?;
-        }
-        let remove = meta_command::RemoveStore { store, kick };
-        let reply = self.change(meta_command::Change::RemoveStore(remove)).await?;
-        match reply {
-            reply if reply.is_done() => Ok(()),
-            reply if reply.missing => Err(Status::not_found(reply.error)),
-            reply => Err(Status::failed_precondition(reply.error)),
-        }
-    }
-
-    pub(super) fn moves(&self, store: u64) -> api::ListMovesResponse {
+    fn moves_of(&self, store: u64) -> api::ListMovesResponse {
         let registry = self.registry();
         let mut answer = api::ListMovesResponse::default();
         let concerns = |of: u64| store == 0 || store == of;
@@ -72,10 +137,10 @@ impl AdminService {
                     store: replica.store,
                     name: registry.stores.get(&replica.store).map(|s| s.name.clone()).unwrap_or_default(),
                     phase: phase.into(),
+                    priority: group.move_of(replica).map_or("", |it| it.priority().name()).to_owned(),
                 });
             }
         }
-        answer.known = registry.stores.contains_key(&store);
         answer
     }
 }

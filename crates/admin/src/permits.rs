@@ -6,9 +6,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use pontoon_cluster::maintenance::{PermitRequest, Stop, acquire_permit, release_permit};
 use pontoon_cluster::upgrade::{NotFinalized, finalize};
-use pontoon_cluster::{escape_unprintable, random_u64};
-use pontoon_kv::outcome;
+use pontoon_cluster::{escape_unprintable, observed, random_u64};
+use pontoon_kv::{outcome, pending};
 use pontoon_node::ProposeError;
+use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_proto::v1::store_maintenance_server::StoreMaintenance;
 use pontoon_proto::v1::{self as api};
 use tonic::{Request, Response, Status};
@@ -63,7 +64,7 @@ impl StoreMaintenance for AdminService {
         request: Request<api::ReleasePermitRequest>,
     ) -> Result<Response<api::ReleasePermitResponse>, Status> {
         let api::ReleasePermitRequest { store, holder } = request.into_inner();
-        self.catch_up().await;
+        self.require_current().await?;
         let (store, registry) = (self.resolve_store(&store)?, self.registry());
         let permit = registry.permit(store.store);
         if let Some(permit) = permit {
@@ -81,13 +82,20 @@ impl StoreMaintenance for AdminService {
 
     async fn finalize_upgrade(
         &self,
-        _: Request<api::FinalizeUpgradeRequest>,
+        request: Request<api::FinalizeUpgradeRequest>,
     ) -> Result<Response<api::FinalizeUpgradeResponse>, Status> {
+        let deadline = pending::deadline(&request);
         self.catch_up().await;
         finalize(&self.node, &self.registry()).await.map_err(|error| match error {
             NotFinalized::Unavailable(error) => unavailable(&error),
             _ => Status::failed_precondition(format!("cannot finalize the upgrade: {error}")),
         })?;
+        // A store uses the new formats, and refuses the earlier release, once it has applied the change.
+        let running = |registry: &Registry| {
+            let stays = |store: &u64| registry.stores.get(store).is_some_and(StoreRecord::stays);
+            observed(&self.node).alive.into_iter().filter(stays).collect()
+        };
+        self.until_applied(deadline, running).await?;
         let cluster_version = self.registry().version().to_string();
         Ok(Response::new(api::FinalizeUpgradeResponse { cluster_version }))
     }

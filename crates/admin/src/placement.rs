@@ -1,10 +1,13 @@
 //! Moves a replica from one store to another at an operator's request.
 
+use pontoon_cluster::internal::wait_until;
 use pontoon_cluster::observed;
-use pontoon_node::meta::meta_command::{Change, MoveReplica, Step};
-use pontoon_node::meta::{GroupRecord, ReplicaState, StoreRecord};
+use pontoon_kv::pending;
+use pontoon_node::meta::meta_command::Change;
+use pontoon_node::meta::{GroupRecord, MoveOutcome, MoveRecord, ReplicaState, StoreRecord};
 use pontoon_proto::v1 as api;
-use tonic::{Extensions, Status};
+use pontoon_raft_core::types::GroupId;
+use tonic::{Extensions, Request, Status};
 
 use super::AdminService;
 
@@ -15,43 +18,72 @@ const TRIES: usize = 5;
 impl AdminService {
     pub(super) async fn move_replica(
         &self,
-        caller: &Extensions,
-        request: api::MoveRequest,
+        request: Request<api::MoveRequest>,
     ) -> Result<api::MoveResponse, Status> {
-        let api::MoveRequest { name, to, from } = request;
+        let deadline = pending::deadline(&request);
+        let (_, caller, request) = request.into_parts();
+        let (group, started) = self.begin_move(&caller, &request).await?;
+        if !request.detach {
+            let wait = || async {
+                let registry = self.registry();
+                let record = registry.group(group)?;
+                (registry.move_outcome(record, &started) == MoveOutcome::Running)
+                    .then(|| registry.placement_wait([record], &observed(&self.node).alive))
+            };
+            wait_until(deadline, wait).await.map_err(|wait| pending::status(&wait))?;
+        }
+        let registry = self.registry();
+        match registry.group(group).map(|record| registry.move_outcome(record, &started)) {
+            None => Err(Status::aborted("it was deleted by a concurrent request")),
+            Some(MoveOutcome::Cancelled) => Err(Status::aborted(format!(
+                "the move to {} was cancelled or undone, because the cluster's stores have changed or the upgrade is not \
+                 finalized; `pontoon keyspace describe {}` shows the replicas",
+                registry.store_name(started.to),
+                request.name
+            ))),
+            Some(outcome) => Ok(api::MoveResponse {
+                to: started.to,
+                from: started.from,
+                done: outcome == MoveOutcome::Done,
+            }),
+        }
+    }
+
+    /// Starts a move, or finds the one that an earlier attempt has started.
+    async fn begin_move(
+        &self,
+        caller: &Extensions,
+        request: &api::MoveRequest,
+    ) -> Result<(GroupId, MoveRecord), Status> {
+        let api::MoveRequest { name, to, from, .. } = request;
         let mut refused = String::new();
         for _ in 0..TRIES {
-            let record = self.keyspace_or_log(caller, &name).await?;
-            let to = self.resolve_store(&to)?;
-            let from = if from.is_empty() { None } else { Some(self.resolve_store(&from)?.store) };
-            let there = record.on(to.store).filter(|replica| replica.state() != ReplicaState::Removing);
-            if let Some(there) = there {
-                let is_gone = |from: &u64| record.on(*from).is_none();
-                // The target store already has a replica, so this request may be a retry after a lost
-                // response.
-                return match from
-                    .filter(is_gone)
-                    .or_else(|| Some(there.replaces).filter(|replaced| *replaced != 0))
-                {
-                    Some(from) => Ok(api::MoveResponse { to: to.store, from }),
-                    None => Err(Status::failed_precondition(format!(
+            self.require_current().await?;
+            let record = self.keyspace_or_log(caller, name).await?;
+            let to = self.resolve_store(to)?;
+            // The source of a complete move may have been removed since.
+            let is_removed = |id: &u64| self.registry().removed.contains_key(id);
+            let from = match u64::from_str_radix(from, 16).ok().filter(is_removed) {
+                None if !from.is_empty() => Some(self.resolve_store(from)?.store),
+                removed => removed,
+            };
+            if let Some(there) =
+                record.on(to.store).filter(|replica| replica.state() != ReplicaState::Removing)
+            {
+                let from = from.or_else(|| Some(there.replaces).filter(|replaced| *replaced != 0));
+                let started = from.and_then(|from| record.started_move(from, to.store));
+                return started.map(|started| (record.id(), started)).ok_or_else(|| {
+                    Status::failed_precondition(format!(
                         "{name:?} has a replica on {} already; `pontoon keyspace describe {name}` shows where it is",
                         to.name
-                    ))),
-                };
+                    ))
+                });
             }
             let from = from.map_or_else(|| self.fullest(&record, to.store), Ok)?;
             self.check_move(&record, from, &to)?;
-            let step = MoveReplica {
-                group: record.group,
-                store: to.store,
-                number: record.next_number,
-                step: Step::Place as i32,
-                version: record.version,
-                replaces: from,
-            };
+            let (step, started) = record.request_move(from, to.store);
             match self.change(Change::MoveReplica(step)).await? {
-                reply if reply.is_done() => return Ok(api::MoveResponse { to: to.store, from }),
+                reply if reply.is_done() => return Ok((record.id(), started)),
                 // The group's replicas changed concurrently; retry.
                 reply if reply.exists => refused = reply.error,
                 reply => return Err(Status::failed_precondition(reply.error)),
@@ -69,6 +101,9 @@ impl AdminService {
             let others = record.voters().filter(|voter| voter.store != from);
             others.filter(|voter| sites.zone(voter.store) == sites.zone(store)).count()
         };
+        let is_leader_zone = |store: u64| record.leader_zone() == Some(sites.zone(store));
+        let leaves_leader_zone =
+            is_leader_zone(from) && !is_leader_zone(to.store) && others_in_zone_of(from) == 0;
         if registry.permits().any(|(store, _)| store == to.store || record.on(store).is_some()) {
             return Err(Status::failed_precondition(format!(
                 "{:?} cannot move while one of its stores or the target has a maintenance permit; retry when `pontoon status` \
@@ -82,6 +117,8 @@ impl AdminService {
             "is draining or nearly full"
         } else if record.on(from).is_some() && others_in_zone_of(to.store) > others_in_zone_of(from) {
             "is in a zone that has another of its replicas"
+        } else if leaves_leader_zone {
+            "is outside the leader zone, where the keyspace has no other replica"
         } else {
             return Ok(());
         };

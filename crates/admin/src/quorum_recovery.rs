@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
-use pontoon_cluster::internal::{begin_recovery, plan_recovery};
+use pontoon_cluster::internal::{begin_recovery, plan_recovery, wait_until};
 use pontoon_cluster::observed;
-use pontoon_node::meta::internal::OnlineRecovery;
+use pontoon_kv::pending;
+use pontoon_node::meta::internal::{OnlineRecovery, Wait};
 use pontoon_node::meta::{RecoveredGroup, RecoveryRecord, Registry, StoreRecord, StoreState};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::quorum_recovery_server::QuorumRecovery;
@@ -41,8 +42,18 @@ impl QuorumRecovery for AdminService {
         &self,
         request: Request<api::ApplyRecoveryRequest>,
     ) -> Result<Response<api::ApplyRecoveryResponse>, Status> {
-        let registry = self.registry_with_quorum().await?;
-        begin_recovery(&self.node, self.header.cluster, &registry, request.into_inner()).await?;
+        let (deadline, request) = (pending::deadline(&request), request.into_inner());
+        let (registry, detach) = (self.registry_with_quorum().await?, request.detach);
+        begin_recovery(&self.node, self.header.cluster, &registry, request).await?;
+        if !detach {
+            let unfinished = || {
+                Wait::Pending(
+                    "the recovery has not finished; `GetRecovery` shows what it waits for".to_owned(),
+                )
+            };
+            let wait = || async { OnlineRecovery::of(&self.registry()).is_pending.then(unfinished) };
+            wait_until(deadline, wait).await.map_err(|wait| pending::status(&wait))?;
+        }
         Ok(Response::new(api::ApplyRecoveryResponse {}))
     }
 

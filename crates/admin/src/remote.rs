@@ -141,7 +141,11 @@ impl AdminService {
     }
 
     /// Returns another store's own view of one group, or of all groups; `None` if it does not respond.
-    async fn positions_at(&self, store: u64, only: Option<&GroupRecord>) -> Option<Vec<(u64, Position)>> {
+    pub(crate) async fn positions_at(
+        &self,
+        store: u64,
+        only: Option<&GroupRecord>,
+    ) -> Option<Vec<(u64, Position)>> {
         let mut client = AdminClient::new(self.channel_to(store).ok()?).max_decoding_message_size(usize::MAX);
         let group = only.map(|record| record.name.clone()).unwrap_or_default();
         let mut request = self.relay.own(api::StatusRequest { group }).await;

@@ -4,22 +4,15 @@
 //! response, such as a backup, checks the metadata [`STALE`].
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use http::HeaderValue;
-use pontoon_node::meta::META_GROUP;
 use pontoon_proto::metadata::STALE;
 use tonic::Status;
 
 use crate::AdminService;
-
-/// The timeout for catching up with the registry: long enough for an election, and shorter than a client's timeout.
-const CATCH_UP_MAX: Duration = Duration::from_secs(3);
-/// The delay before a failed read barrier is retried. It fails at once while a store is starting or joining.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 tokio::task_local! {
     /// Whether the call that this task serves has failed to catch up with the registry.
@@ -56,13 +49,17 @@ impl AdminService {
     /// Waits until the local registry has every change that was committed before this call. Returns `false` after a
     /// timeout, and the response is then marked as stale.
     pub(crate) async fn catch_up(&self) -> bool {
-        let barrier = async {
-            while self.node.read_barrier(META_GROUP).await.is_err() {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        };
-        let is_current = tokio::time::timeout(CATCH_UP_MAX, barrier).await.is_ok();
+        let is_current = pontoon_cluster::internal::catch_up(&self.node).await;
         record(!is_current);
         is_current
+    }
+
+    /// Like [`Self::catch_up`], for a call whose response would be wrong if the registry were stale.
+    pub(crate) async fn require_current(&self) -> Result<(), Status> {
+        self.catch_up().await.then_some(()).ok_or_else(|| {
+            Status::unavailable(
+                "this store reaches no quorum of the registry (group meta); try again, or try another store",
+            )
+        })
     }
 }

@@ -268,7 +268,12 @@ struct Applied {
 }
 
 async fn apply_online(args: ApplyArgs, global: &Global) -> anyhow::Result<()> {
-    let request = ApplyRecoveryRequest { lost: args.survivors.lost, confirm: args.confirm, note: args.note };
+    let request = ApplyRecoveryRequest {
+        lost: args.survivors.lost,
+        confirm: args.confirm,
+        note: args.note,
+        detach: true,
+    };
     call(global, async |client| client.apply_recovery(request.clone()).await).await?;
     let GetRecoveryResponse { confirm, recovery, gone, .. } =
         until_finished(&request.confirm, args.wait, global).await?;

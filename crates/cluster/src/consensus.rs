@@ -10,18 +10,18 @@ use pontoon_kv::consensus::{
 };
 use pontoon_node::meta::internal::NameFloor;
 use pontoon_node::meta::{
-    ClusterVersion, DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, StoreState, may_go,
-    meta_command,
+    ClusterVersion, DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, meta_command,
 };
-use pontoon_node::{Lacking, Node, ProposeError, ReadError, StopReason};
+use pontoon_node::{Lacking, Node, ProposeError, ReadError};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
 use pontoon_storage::Header;
 use pontoon_tls::ServerTls;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use crate::membership::changes::MemberChanges;
 use crate::membership::driver::observed;
 use crate::net::hosts;
-use crate::random::random_id;
 use crate::registry::change_registry;
 
 /// Timeout for a requested leadership transfer.
@@ -32,6 +32,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct NodeConsensus {
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
+    changes: MemberChanges,
     cluster: u64,
     election_timeout: Duration,
     schemes: Schemes,
@@ -59,6 +60,7 @@ impl NodeConsensus {
         schemes: Schemes,
     ) -> Self {
         Self {
+            changes: MemberChanges::new(node.clone(), registry.clone()),
             node,
             registry,
             cluster: header.cluster,
@@ -113,11 +115,8 @@ impl Consensus for NodeConsensus {
         let registry = self.registry.borrow();
         let Some(record) = registry.groups.get(&group.0) else { return Vec::new() };
         // The member list of the keyspace `default` represents the whole cluster. So it has every store,
-        // including those that have no replica of that keyspace yet.
-        let belongs = |store: &&StoreRecord| match store.state() {
-            StoreState::Kicked => false,
-            _ => group == DEFAULT_GROUP || record.on(store.store).is_some(),
-        };
+        // including those that have no replica of that keyspace yet, or whose removal is not complete.
+        let belongs = |store: &&StoreRecord| group == DEFAULT_GROUP || record.on(store.store).is_some();
         let urls = |address: &str, encrypted: bool| match address {
             "" => Vec::new(),
             address => vec![format!("{}://{address}", if encrypted { "https" } else { "http" })],
@@ -166,50 +165,12 @@ impl Consensus for NodeConsensus {
         })
     }
 
-    async fn change_members(&self, change: MemberChange) -> Result<StoreId, MemberChangeError> {
-        use meta_command::Change;
-        let of_store = |store: StoreId| self.registry.borrow().stores.get(&store.0).cloned();
-        let known = |store: StoreId| {
-            of_store(store).filter(|s| s.state() != StoreState::Kicked).ok_or(MemberChangeError::NotFound)
-        };
-        let (change, adds) = match change {
-            MemberChange::Add { peer_address, learner } => {
-                let store =
-                    random_id().map_err(|_| ProposeError::Stopped { reason: StopReason::NoRandomNumbers })?;
-                let place = StoreRecord { store, peer_address, learner, ..StoreRecord::default() };
-                (Change::ReserveStore(place), true)
-            }
-            MemberChange::Remove(store) => {
-                known(store)?;
-                (Change::RemoveStore(meta_command::RemoveStore { store: store.0, kick: true }), false)
-            }
-            MemberChange::Readdress(store, peer_address) => {
-                known(store)?;
-                (Change::ReaddressStore(meta_command::ReaddressStore { store: store.0, peer_address }), true)
-            }
-            MemberChange::Promote(store) => {
-                let known = known(store)?;
-                if !known.learner {
-                    return Err(MemberChangeError::NotLearner);
-                }
-                if known.state() != StoreState::Member {
-                    return Err(MemberChangeError::NotReady);
-                }
-                (Change::PromoteStore(meta_command::PromoteStore { store: store.0 }), false)
-            }
-        };
-        let reply = change_registry(&self.node, change).await?;
-        match reply {
-            reply if reply.is_done() => Ok(StoreId(reply.store)),
-            reply if reply.missing => Err(MemberChangeError::NotFound),
-            _ if adds => Err(MemberChangeError::AddressExists),
-            reply => Err(MemberChangeError::Last(reply.error)),
-        }
-    }
-
-    fn may_lose(&self, store: StoreId) -> bool {
-        let may_go = may_go(&self.registry.borrow(), &observed(&self.node), store.0);
-        may_go.inspect_err(|why| tracing::info!(%store, %why, "refusing to remove a member")).is_ok()
+    async fn change_members(
+        &self,
+        change: MemberChange,
+        deadline: Instant,
+    ) -> Result<StoreId, MemberChangeError> {
+        self.changes.change(change, deadline).await
     }
 
     fn advertises_other_address(&self, store: StoreId, address: &str) -> bool {
@@ -254,13 +215,9 @@ impl Consensus for NodeConsensus {
     async fn move_leader(&self, group: GroupId, to: StoreId) -> Result<(), MoveLeaderError> {
         let declined =
             self.node.begin_transfer(group, Some(to)).await.map_err(|_| MoveLeaderError::BadTarget)?;
-        let moved = async {
-            while self.node.leadership(group).and_then(|(_, leader)| leader) != Some(to) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
+        let moved = self.node.confirmed_leader(group, |leader, _| leader == to);
         pontoon_platform::select! {
-            moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved) => moved.map_err(|_| MoveLeaderError::TimedOut),
+            moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved) => moved.map(drop).map_err(|_| MoveLeaderError::TimedOut),
             () = declined => Err(MoveLeaderError::BadTarget),
         }
     }

@@ -9,6 +9,7 @@
 //! | `diagnosis/kind.rs` | the kinds of problems on which code decides |
 //! | `diagnosis/evidence.rs` | what a verdict rests on, and what it has not checked |
 //! | `diagnosis/quorum.rs` | unresponsive stores, and groups without a leader |
+//! | `diagnosis/removals.rs` | stores whose removal is not complete |
 //! | `diagnosis/replication.rs` | keyspaces that lack replicas or depend on one zone |
 //! | `diagnosis/stores.rs` | disks, certificates, clocks, versions, limits |
 //! | `diagnosis/history.rs` | stores that have crashed, or restart often |
@@ -46,6 +47,7 @@ mod history;
 pub(crate) mod kind;
 mod maintenance;
 mod quorum;
+mod removals;
 mod replication;
 pub mod security;
 mod settings;
@@ -144,6 +146,7 @@ impl Verdict {
     pub fn of(health: &HealthResponse) -> Self {
         let (facts, mut verdict) = (Facts::new(health), Self::default());
         quorum::diagnose(&facts, &mut verdict.cluster);
+        removals::diagnose(&facts, &mut verdict.cluster);
         replication::diagnose(&facts, &mut verdict.cluster);
         groups::diagnose(&facts, &mut verdict);
         stores::diagnose(&facts, &mut verdict.cluster);

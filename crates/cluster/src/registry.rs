@@ -1,10 +1,27 @@
-//! Proposes registry changes to the meta group.
+//! Proposes registry changes to the meta group, and catches up with it.
+
+use std::time::Duration;
 
 use pontoon_node::meta::internal::{Batch, RecordPositions};
 use pontoon_node::meta::{ControlCommand, META_GROUP, MetaReply, RestoreCommand};
 pub use pontoon_node::mover::change_registry;
 use pontoon_node::{Bytes, Node, ProposeError};
 use prost::Message as _;
+
+/// The timeout for catching up with the registry: long enough for an election, and shorter than a client's timeout.
+const CATCH_UP_MAX: Duration = Duration::from_secs(3);
+/// The delay before a failed read barrier is retried. It fails at once while a store is starting or joining.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Waits until the local registry has every change that was committed before this call. Returns `false` after a timeout.
+pub async fn catch_up(node: &Node) -> bool {
+    let barrier = async {
+        while node.read_barrier(META_GROUP).await.is_err() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    tokio::time::timeout(CATCH_UP_MAX, barrier).await.is_ok()
+}
 
 /// Proposes a change to the registry's records of disaster recovery, and returns its reply.
 ///

@@ -13,14 +13,11 @@ use pontoon_proto::etcdserverpb::{
 };
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
 use crate::cause::FailureCause;
 use crate::error::outcome;
-
-/// The time that a store needs to connect to its peers after it has become ready. If a member removal would
-/// be refused because too few stores are connected, it is checked again after this delay.
-pub const DIALLED_AGAIN: Duration = Duration::from_secs(1);
 
 /// The client-visible status of a group's replica on this store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -99,6 +96,12 @@ pub enum MemberChangeError {
     /// The store cannot be removed, because the cluster cannot operate without it.
     #[error("{0}")]
     Last(String),
+    /// The registry has no quorum, or a group would lose its quorum.
+    #[error("too many stores are down")]
+    Unhealthy,
+    /// The change is recorded, but does not hold yet, for this reason.
+    #[error("{0}")]
+    Pending(String),
     /// The change could not be committed to the registry, the Raft group that holds the cluster's metadata.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -137,18 +140,13 @@ pub trait Consensus: Send + Sync + 'static {
         self.members(group).len() == 1
     }
 
-    /// Changes the cluster's membership. Returns the affected store once the change is committed to the
-    /// cluster's metadata. The replicas of groups move later.
+    /// Changes the cluster's membership. Returns the affected store once the change holds: no group counts on a removed
+    /// store, and a promoted one votes. Stops waiting for that at `deadline`.
     fn change_members(
         &self,
         change: MemberChange,
+        deadline: Instant,
     ) -> impl Future<Output = Result<StoreId, MemberChangeError>> + Send;
-
-    /// Returns whether a quorum of the remaining stores would be reachable. Called before a running store is removed.
-    fn may_lose(&self, store: StoreId) -> bool {
-        let _ = store;
-        true
-    }
 
     /// Returns the `HOST:PORT` of `store` for the member list, as seen by a client that reached the keyspace
     /// through the address `dialled`. If this returns `None`, the member list uses the dialled host.

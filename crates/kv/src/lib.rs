@@ -83,6 +83,8 @@ mod maintenance;
 mod mvcc;
 mod nesting;
 mod ownership;
+#[doc(hidden)]
+pub mod pending;
 mod salvage;
 mod services;
 mod snapshot_file;

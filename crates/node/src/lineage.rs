@@ -495,6 +495,11 @@ impl Lineages {
         }
     }
 
+    /// Returns whether this store is fenced because the cluster has removed it.
+    pub(crate) fn was_removed(&self) -> bool {
+        self.fenced.borrow().as_ref().is_some_and(|fenced| fenced.removed)
+    }
+
     /// Sets the removed stores. A process that connects as one of them is rejected with the reason.
     pub(crate) fn set_removed(&self, removed: BTreeMap<StoreId, String>) {
         *self.removed.lock().unwrap_or_else(PoisonError::into_inner) = removed;

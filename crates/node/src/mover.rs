@@ -28,6 +28,7 @@ use self::drain::{Activity, Drain};
 use self::meta_swap::MetaSwap;
 use crate::error::{ChangeMembersError, ProposeError};
 use crate::failure::crash_points::DriverStep;
+use crate::meta::internal::Wait;
 use crate::meta::meta_command::{Change, MoveReplica, Step};
 use crate::meta::{
     GroupRecord, META_GROUP, MetaCommand, MetaReply, Registry, ReplicaRecord, ReplicaState, StoreState,
@@ -325,8 +326,7 @@ impl Mover {
                 store: replica.store,
                 number: replica.number,
                 step: step as i32,
-                version: 0,
-                replaces: 0,
+                ..MoveReplica::default()
             })
             .await;
         }
@@ -436,25 +436,20 @@ pub async fn change_registry(node: &Node, change: Change) -> Result<MetaReply, P
     Ok(reply)
 }
 
+/// Returns the reason why the removal of `store` is not complete, or `None` once it is.
+///
+/// A store's own copy of the registry ends before its removal does. It learns of its tombstone when a peer rejects it.
+#[must_use]
+pub fn removal_wait(node: &Node, registry: &Registry, store: u64, alive: &BTreeSet<u64>) -> Option<Wait> {
+    registry.removal_wait(store, alive).filter(|_| store != node.store().0 || !node.lineages().was_removed())
+}
+
 /// Returns whether the group may have a member too many: its Raft configuration has more than the registry lists, or
 /// the registry still lists a replaced voter.
 #[must_use]
 pub fn has_more_members(node: &Node, group: &GroupRecord) -> bool {
     group.replicas.iter().any(|new| new.replaces != 0)
         || node.member_count(group.id()).is_some_and(|members| members > group.replicas.len())
-}
-
-/// Returns whether the planner keeps the voter on the store `old` although a move has replaced it. That happens if the
-/// move was cancelled, or if the group has come to need another voter meanwhile.
-pub(crate) fn is_kept(registry: &Registry, group: &GroupRecord, old: u64) -> bool {
-    let stays = |store: u64| registry.stores.get(&store).is_some_and(|record| record.stays());
-    let is_needed =
-        || stays(old) && group.voters().filter(|r| stays(r.store)).count() <= registry.target_voters(group);
-    group.replicas.iter().filter(|new| new.replaces == old).all(|new| match new.state() {
-        ReplicaState::Removing => true,
-        ReplicaState::Voter => is_needed(),
-        _ => false,
-    })
 }
 
 /// Returns a live voter that a swap has just demoted, although the group has lost another one meanwhile. It is promoted again
@@ -490,7 +485,8 @@ fn missing_voter<'a>(
                 && new.state() == ReplicaState::Joining
                 && !configuration.voters.contains(&new.id())
         };
-        is_kept(registry, group, old.store)
+        registry
+            .keeps_replaced(group, old.store)
             .then_some(old)
             .or_else(|| group.replicas.iter().find(is_successor))
     })
@@ -584,7 +580,7 @@ mod tests {
             let mut replicas: Vec<_> =
                 [1, 2].map(|store| ReplicaRecord::new(store, 1, ReplicaState::Voter)).into();
             replicas.push(ReplicaRecord { replaces: 1, ..ReplicaRecord::new(3, 1, state) });
-            is_kept(&registry, &GroupRecord { replicas, wished, ..GroupRecord::default() }, 1)
+            registry.keeps_replaced(&GroupRecord { replicas, wished, ..GroupRecord::default() }, 1)
         };
         assert!(!is_kept(ReplicaState::Joining, 2) && !is_kept(ReplicaState::Voter, 2));
         assert!(is_kept(ReplicaState::Removing, 2) && is_kept(ReplicaState::Voter, 3));

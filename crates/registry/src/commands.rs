@@ -408,6 +408,9 @@ pub mod meta_command {
         /// placement planner choose. Requires [`pontoon_transport::FEATURE_MOVES`] on every store.
         #[prost(fixed64, tag = "6")]
         pub replaces: u64,
+        /// For a new replica: the reason for the move. It is recorded from the cluster version 0.5 on.
+        #[prost(enumeration = "super::super::MovePriority", tag = "200")]
+        pub priority: i32,
     }
 
     /// The steps by which a replica is added to a group, promoted, demoted or removed.

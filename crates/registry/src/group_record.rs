@@ -3,6 +3,8 @@
 use pontoon_proto::v1::{KeyspaceLimits, KeyspaceSettings};
 use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 
+use super::move_record::MoveRecord;
+
 /// The kind of state that a group replicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
@@ -111,6 +113,9 @@ pub struct GroupRecord {
     /// defaults.
     #[prost(message, optional, boxed, tag = "11")]
     pub settings: Option<Box<KeyspaceSettings>>,
+    /// The running and the latest moves, and the requested ones that the balancer must not undo.
+    #[prost(message, repeated, tag = "200")]
+    pub moves: Vec<MoveRecord>,
 }
 
 /// The period during which a soft-deleted group can be undeleted, by the clocks of the stores that received
@@ -147,6 +152,7 @@ impl GroupRecord {
             retired: None,
             limits: None,
             settings: None,
+            moves: Vec::new(),
         }
     }
 

@@ -180,6 +180,7 @@ impl Groups {
         // Vectors decoded from protobuf have spare capacity, so release it before the record is stored.
         record.founders.shrink_to_fit();
         record.replicas.shrink_to_fit();
+        record.moves.shrink_to_fit();
         self.put(Arc::new(record));
     }
 

@@ -13,6 +13,8 @@ mod group_record;
 mod groups;
 mod limits;
 mod mirrored_operators;
+mod move_record;
+mod moves;
 mod name_floors;
 mod online_recovery;
 mod operator_changes;
@@ -40,6 +42,7 @@ mod tenant_hosts;
 mod tenants;
 mod version;
 mod voter_count;
+mod waits;
 mod wire;
 
 pub use commands::{MetaCommand, MetaReply, meta_command};
@@ -50,10 +53,11 @@ pub use credentials::{CertificateRecord, Credentials, JoinTokenRecord, PutCertif
 pub use group_record::{GroupKind, GroupRecord, ReplicaRecord, ReplicaState, Retirement, VOTERS_MAX};
 pub use groups::{Alike, GroupChange, Groups};
 pub use limits::{check_limits, kept_limits, numeric_limits};
+pub use move_record::{MoveOutcome, MovePriority, MoveRecord};
 pub use operators::{OperatorRecord, OperatorRole, Operators, TokenRecord, check_operator_name};
 pub use pages::Pages;
 pub use planner::{Observed, movable_replicas, plan, plan_rebuilding};
-pub use quorum::{QuorumLost, may_go};
+pub use quorum::{RemovalRefused, may_go};
 pub use records::{
     RECOVERIES_MAX, RecoveredGroup, RecoveryRecord, Registry, RemovedStore, StoreRecord, StoreState,
     VOUCH_SECRET_BYTES, VouchSecret,
@@ -77,6 +81,7 @@ pub mod internal {
     pub use super::removed_access::Removal;
     pub use super::state_types::StateTypeCommand;
     pub use super::tenants::{Tenants, is_saved_shard, parent_name};
+    pub use super::waits::Wait;
 }
 
 use pontoon_raft_core::types::GroupId;

@@ -1,17 +1,18 @@
 //! Plans replica placement. The planner is pure: from the registry and the stores' liveness it derives the next few steps, which the
 //! groups' leaders carry out (`replicas.rs`). It keeps no state, so a new leader of the meta group continues where the last one stopped.
 //!
-//! For each group, in this order:
-//! - A replica on a departing store is removed once the remaining stores have enough voters. If the store was kicked and is down, the
-//!   replica goes at once, unless it is the last voter.
+//! Groups are planned in the order of their [`MovePriority`]. For each group, in this order:
+//! - A replica on a departing store is removed once the remaining stores have enough voters. If the store was kicked and is down, and
+//!   no store can replace the replica, it goes at once, unless it is the last voter.
 //! - A group with too few replicas gets one in its least used zone, on the store with the fewest replicas.
 //! - A group with too many voters loses one.
 //! - A replica moves off a lost or draining store, or into a better zone (`planner/moves.rs`). The new replica joins first,
 //!   and names the voter that it replaces. The group's leader swaps the two in one joint configuration (`mover.rs`).
 //! - A deleted group is dropped when its grace period ends.
-//! - When no group needs one of these steps, replicas move to balance the stores.
+//! - When no group needs one of these steps, replicas move to balance the stores. That undoes no requested move.
 //!
 //! While a store has a maintenance permit, it gets no new replica, and its groups get one only if they lack a live voter.
+//! They lose no live voter to another store's removal.
 //!
 //! Groups with the same placement need the same steps. The planner stops at the first group of such a class that needs no
 //! step, so a plan costs the same for a hundred groups and for a hundred thousand.
@@ -22,13 +23,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::commands::meta_command::{Change, DeleteGroup, ForgetStore, MoveReplica, Step};
+use super::move_record::MovePriority;
 use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState, StoreState};
 
 mod moves;
 mod voters;
 
 /// The most new replicas that catch up concurrently, over all groups. Most are small and cost little but latency; a store sends
-/// only two large snapshots at a time.
+/// only two large snapshots at a time. Only repairs count against a repair, so it never waits for a drain of large keyspaces.
 const MOVES_MAX: usize = 16;
 /// The most registry changes in one placement plan, which the meta group commits as one batch.
 const STEPS_MAX: usize = 64;
@@ -89,6 +91,8 @@ struct Planner<'a> {
     load: BTreeMap<u64, usize>,
     /// The number of new replicas that are catching up with their leaders, across all groups.
     moves: usize,
+    /// The number of those that repair their groups.
+    repairs: usize,
     /// Set if some group needs repair or a move, which suspends balancing.
     busy: bool,
     steps: Vec<Change>,
@@ -101,28 +105,58 @@ fn is(replica: &ReplicaRecord, states: &[ReplicaState]) -> bool {
 impl<'a> Planner<'a> {
     fn new(registry: &'a Registry, observed: &'a Observed, lost: &'a BTreeSet<u64>) -> Self {
         let takes = registry.stores.values().filter(|s| s.stays() && !s.learner);
-        let mut load: BTreeMap<_, _> = takes.map(|s| (s.store, 0)).collect();
-        let mut moves = 0;
-        let placed = registry.groups.sorts().flat_map(|(first, alike)| {
-            let count = alike.count();
-            let has_quorum = first.has_quorum(&observed.alive);
-            first.replicas.iter().map(move |replica| (replica, count, has_quorum))
-        });
-        for (replica, count, has_quorum) in placed {
-            if is(replica, &[ReplicaState::Voter, ReplicaState::Joining])
-                && let Some(n) = load.get_mut(&replica.store)
+        let load = takes.map(|s| (s.store, 0)).collect();
+        let permitted = registry.permits().map(|(store, _)| store).collect();
+        let (moves, repairs, busy, steps) = (0, 0, false, Vec::new());
+        let mut planner = Self { registry, observed, lost, permitted, load, moves, repairs, busy, steps };
+        for (first, alike) in registry.groups.sorts() {
+            for replica in
+                first.replicas.iter().filter(|r| is(r, &[ReplicaState::Voter, ReplicaState::Joining]))
             {
-                *n += count;
-            }
-            // Count only the replica moves that can make progress, so that a stuck one does not use up the
-            // limit on concurrent moves.
-            if is(replica, &[ReplicaState::Joining]) && has_quorum && observed.alive.contains(&replica.store)
-            {
-                moves += count;
+                if let Some(n) = planner.load.get_mut(&replica.store) {
+                    *n += alike.count();
+                }
+                // Count only the replica moves that can make progress, so that a stuck one does not use up the
+                // limit on concurrent moves.
+                if planner.is_catching_up(first, replica) {
+                    planner.take_slots(planner.priority(first), alike.count());
+                }
             }
         }
-        let permitted = registry.permits().map(|(store, _)| store).collect();
-        Self { registry, observed, lost, permitted, load, moves, busy: false, steps: Vec::new() }
+        planner
+    }
+
+    fn is_catching_up(&self, group: &GroupRecord, replica: &ReplicaRecord) -> bool {
+        let alive = &self.observed.alive;
+        is(replica, &[ReplicaState::Joining]) && group.has_quorum(alive) && alive.contains(&replica.store)
+    }
+
+    /// Returns the priority of any move that the group needs.
+    fn priority(&self, group: &GroupRecord) -> MovePriority {
+        let voters = || group.voters().map(|voter| voter.store);
+        let counts = |store: &u64| {
+            !self.lost.contains(store) && (self.takes(*store) || self.observed.alive.contains(store))
+        };
+        if voters().filter(counts).count() < self.registry.target_voters(group) {
+            MovePriority::Repair
+        } else if group.replicas.iter().any(|replica| !self.takes(replica.store)) {
+            MovePriority::Removal
+        } else if voters().any(|store| self.registry.sites.is_draining(store)) {
+            MovePriority::Drain
+        } else {
+            MovePriority::Zone
+        }
+    }
+
+    fn has_slot(&self, priority: MovePriority) -> bool {
+        (if priority == MovePriority::Repair { self.repairs } else { self.moves }) < MOVES_MAX
+    }
+
+    fn take_slots(&mut self, priority: MovePriority, count: usize) {
+        self.moves += count;
+        if priority == MovePriority::Repair {
+            self.repairs += count;
+        }
     }
 
     fn step(&mut self, group: &GroupRecord, store: u64, number: u64, step: Step) {
@@ -132,7 +166,7 @@ impl<'a> Planner<'a> {
             number,
             step: step as i32,
             version: self.version(group),
-            replaces: 0,
+            ..MoveReplica::default()
         };
         self.steps.push(Change::MoveReplica(change));
     }
@@ -151,18 +185,14 @@ impl<'a> Planner<'a> {
         self.step(group, replica.store, replica.number, Step::Remove);
     }
 
-    fn place(&mut self, group: &GroupRecord, store: u64) {
-        *self.load.entry(store).or_default() += 1;
-        self.moves += 1;
-        self.step(group, store, group.next_number, Step::Place);
-    }
-
     /// Plans a new replica on the store `to`. Once it is a voter, it replaces the replica on the store
     /// `from`, unless that is 0.
-    fn relocate(&mut self, group: &GroupRecord, from: u64, to: u64) {
-        self.place(group, to);
+    fn relocate(&mut self, group: &GroupRecord, from: u64, to: u64, priority: MovePriority) {
+        *self.load.entry(to).or_default() += 1;
+        self.take_slots(priority, 1);
+        self.step(group, to, group.next_number, Step::Place);
         if let Some(Change::MoveReplica(step)) = self.steps.last_mut() {
-            step.replaces = from;
+            (step.replaces, step.priority) = (from, priority as i32);
         }
         if let Some(n) = self.load.get_mut(&from) {
             *n = n.saturating_sub(1);
@@ -183,7 +213,15 @@ impl<'a> Planner<'a> {
             let zone =
                 (self.crowding(group, r.store, r.store), !self.hosts_leader_zone(group, r.store, r.store));
             let is_draining = self.registry.sites.is_draining(r.store);
-            (is_down, zone, is_draining, self.load.get(&r.store), r.number, r.store)
+            (
+                is_down,
+                zone,
+                is_draining,
+                !group.is_pinned_to(r.store),
+                self.load.get(&r.store),
+                r.number,
+                r.store,
+            )
         };
         replaced.or_else(|| voters().max_by_key(rank))
     }
@@ -211,10 +249,13 @@ impl<'a> Planner<'a> {
     }
 
     fn groups(&mut self) {
-        for (_, alike) in self.registry.groups.sorts() {
+        let sorts = self.registry.groups.sorts();
+        let mut sorts = Vec::from_iter(sorts.map(|(first, alike)| (self.priority(first), alike)));
+        sorts.sort_by_key(|(priority, _)| *priority);
+        for (priority, alike) in sorts {
             for group in alike.each() {
                 let planned = self.steps.len();
-                self.group(group);
+                self.group(group, priority);
                 // If the planner has no change for this group, it has none for any other group with the same
                 // replica placement.
                 if self.steps.len() == planned || planned >= STEPS_MAX {
@@ -224,10 +265,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn group(&mut self, group: &GroupRecord) {
+    fn group(&mut self, group: &GroupRecord, priority: MovePriority) {
         let wished = self.registry.target_voters(group);
         let planned = self.steps.len();
         let good = group.voters().filter(|r| self.takes(r.store)).count();
+        let coming =
+            |r: &&ReplicaRecord| self.takes(r.store) && is(r, &[ReplicaState::Voter, ReplicaState::Joining]);
+        let here = group.replicas.iter().filter(coming).count();
         // Counts the voters that remain after the removals planned so far, so that no plan removes the last
         // one.
         let mut voters = group.voters().count();
@@ -243,15 +287,13 @@ impl<'a> Planner<'a> {
             }
             let host = self.registry.stores.get(&replica.store);
             let leaves = host.is_some_and(|s| s.state() == StoreState::Leaving);
-            let serves = leaves || self.observed.alive.contains(&replica.store);
-            if (voters > 1 && !serves) || (good >= wished.max(1)) {
+            let is_up = self.observed.alive.contains(&replica.store);
+            let is_replaced = good >= wished.max(1) && !(is_up && self.is_held(group));
+            if is_replaced || (voters > 1 && !leaves && !is_up && !self.can_rebuild(group, here < wished)) {
                 voters -= 1;
                 self.remove(group, replica);
             }
         }
-        let coming =
-            |r: &&ReplicaRecord| self.takes(r.store) && is(r, &[ReplicaState::Voter, ReplicaState::Joining]);
-        let here = group.replicas.iter().filter(coming).count();
         if here < wished {
             self.busy = true;
             // The new replica replaces a voter on a departing store, unless this plan has just removed voters.
@@ -259,10 +301,10 @@ impl<'a> Planner<'a> {
                 |old: &ReplicaRecord| group.replicas.iter().any(|new| new.replaces == old.store);
             let departing = group.voters().find(|old| !self.takes(old.store) && !is_replaced(old));
             let from = departing.filter(|_| self.steps.len() == planned).map_or(0, |old| old.store);
-            if self.moves < MOVES_MAX
+            if self.has_slot(priority)
                 && let Some(store) = self.best_target(group, 0)
             {
-                self.relocate(group, from, store);
+                self.relocate(group, from, store, priority);
             }
         } else if good > wished {
             self.busy = true;
@@ -277,10 +319,18 @@ impl<'a> Planner<'a> {
             self.busy = true;
         } else if let Some((from, to)) = self.needed_move(group).filter(|_| good == voters) {
             self.busy = true;
-            if self.moves < MOVES_MAX {
-                self.relocate(group, from, to);
+            if self.has_slot(priority) {
+                self.relocate(group, from, to, priority);
             }
         }
+    }
+
+    /// Returns whether a new replica of the group is catching up, or could start to if the group `lacks_replica`.
+    fn can_rebuild(&self, group: &GroupRecord, lacks_replica: bool) -> bool {
+        group.replicas.iter().any(|new| self.takes(new.store) && self.is_catching_up(group, new))
+            || (lacks_replica
+                && group.has_quorum(&self.observed.alive)
+                && self.targets(group).next().is_some())
     }
 
     fn forget(&mut self) {

@@ -1,61 +1,60 @@
-//! Checks whether a running store may be removed. The removal is refused if it would leave a group without a
-//! quorum of reachable voters. It could then not complete until another store returns, and the cluster would
-//! have lost the removed store by that time.
+//! Checks whether a store's removal may start. A removal cannot be undone, so it is refused if it could not complete until
+//! another store returns.
 
-use super::META_GROUP;
 use super::planner::Observed;
-use super::records::{GroupRecord, Registry};
+use super::records::Registry;
 
-/// A group that would lose its quorum.
+/// The reason why a store's removal may not start now.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "without this store, only {in_touch} of {voters} voters of the group {group} would be reachable, which is no \
-     quorum; start the stores that \
-     are down, or remove those first"
-)]
-pub struct QuorumLost {
-    /// The group's name.
-    pub group: String,
-    /// The number of voters after the removal.
-    pub voters: usize,
-    /// The number of the group's voters that would be reachable after the store's removal.
-    pub in_touch: usize,
+pub enum RemovalRefused {
+    /// A group would lose its quorum.
+    #[error(
+        "without this store, only {in_touch} of {voters} voters of the group {group} would be reachable, which is no \
+         quorum; start the stores that are down, or remove those first"
+    )]
+    LosesQuorum {
+        /// The group's name.
+        group: String,
+        /// The number of the group's other voters.
+        voters: usize,
+        /// The number of those that are reachable.
+        in_touch: usize,
+    },
+    /// A group of the store has no quorum, so its replica cannot move.
+    #[error("{0}")]
+    HasNoQuorum(String),
 }
 
-/// Checks that every group keeps a quorum if `store` is removed. The check is skipped for an unreachable store, which contributes
-/// to no quorum, and for a store that is already departing.
+/// Checks that the removal of `store` may start. A removal that has started always may.
+///
+/// Each group of a running store must keep a quorum among its other voters. A replica that is to replace the store's does not
+/// count, because it may never catch up. Each group must also have a quorum now, unless the store is kicked: a kick frees the
+/// name of a dead store for its successor, even if a group then waits for it.
 ///
 /// # Errors
-/// A group would lose its quorum.
-pub fn may_go(registry: &Registry, observed: &Observed, store: u64) -> Result<(), QuorumLost> {
-    let goes_already = registry.stores.get(&store).is_none_or(|record| record.goes());
-    if goes_already || !observed.alive.contains(&store) {
+/// A group has no quorum, or would lose it.
+pub fn may_go(
+    registry: &Registry,
+    observed: &Observed,
+    store: u64,
+    kick: bool,
+) -> Result<(), RemovalRefused> {
+    let stays = |store: &u64| registry.stores.get(store).is_some_and(|record| !record.goes());
+    if !stays(&store) {
         return Ok(());
     }
-    let stays = |other: u64| other != store && registry.stores.get(&other).is_some_and(|other| !other.goes());
-    let alive = |other: &u64| observed.alive.contains(other);
+    let alive = &observed.alive;
     for group in registry.group_sorts().filter(|group| group.voters().any(|voter| voter.store == store)) {
-        let left: Vec<_> = group.voters().map(|voter| voter.store).filter(|voter| stays(*voter)).collect();
-        // Count the replacement replica, which is added before the old one is removed.
-        let replacement = usize::from(has_replacement(registry, observed, group, stays));
-        let (voters, in_touch) =
-            (left.len() + replacement, left.iter().filter(|voter| alive(voter)).count() + replacement);
-        if voters > 0 && in_touch <= voters / 2 {
-            return Err(QuorumLost { group: group.name.clone(), voters, in_touch });
+        let others = || group.voters().map(|voter| voter.store).filter(|it| *it != store && stays(it));
+        let (voters, in_touch) = (others().count(), others().filter(|it| alive.contains(it)).count());
+        if alive.contains(&store) && voters > 0 && in_touch <= voters / 2 {
+            return Err(RemovalRefused::LosesQuorum { group: group.name.clone(), voters, in_touch });
+        }
+        if !kick && let Some(reason) = registry.quorum_loss(group, alive) {
+            return Err(RemovalRefused::HasNoQuorum(reason));
         }
     }
     Ok(())
-}
-
-/// Returns whether a store without a replica of the group could take one now. The meta group is already on every store.
-fn has_replacement(
-    registry: &Registry,
-    observed: &Observed,
-    group: &GroupRecord,
-    stays: impl Fn(u64) -> bool,
-) -> bool {
-    let takes = |id: &u64| stays(*id) && observed.alive.contains(id) && group.on(*id).is_none();
-    group.id() != META_GROUP && registry.stores.values().any(|s| s.stays() && !s.learner && takes(&s.store))
 }
 
 #[cfg(test)]
@@ -74,7 +73,10 @@ mod tests {
 
     fn of(registry: &Registry, alive: &[u64], store: u64) -> Result<(), (usize, usize)> {
         let observed = Observed { alive: alive.iter().copied().collect(), ..Observed::default() };
-        may_go(registry, &observed, store).map_err(|lost| (lost.in_touch, lost.voters))
+        may_go(registry, &observed, store, true).map_err(|refused| match refused {
+            RemovalRefused::LosesQuorum { in_touch, voters, .. } => (in_touch, voters),
+            RemovalRefused::HasNoQuorum(reason) => panic!("{reason}"),
+        })
     }
 
     /// Checks which store removals are allowed while other stores are down. etcd allows the same ones.
@@ -103,15 +105,22 @@ mod tests {
         assert_eq!(of(&five, &[1, 2, 3, 4], 2), Ok(()), "asked for again");
     }
 
-    /// The keyspace named `default` has voters on three of four stores. If the fourth store is up, it can
-    /// replace a removed voter, and so counts towards the quorum.
+    /// The keyspace named `default` has voters on three of four stores, and the fourth is up.
     #[test]
-    fn a_possible_replacement_counts_towards_the_quorum() {
+    fn a_replica_that_does_not_exist_yet_does_not_count_towards_the_quorum() {
         let mut four = cluster(4);
         let mut default = four.groups.get_mut(&1).expect("default");
         default.replicas.retain(|replica| replica.store != 4);
         drop(default);
-        assert_eq!(of(&four, &[1, 2, 4], 1), Ok(()), "{four:?}");
-        assert_eq!(of(&four, &[1, 2], 1), Err((1, 3)));
+        assert_eq!(of(&four, &[1, 2, 4], 1), Err((1, 2)));
+        assert_eq!(of(&four, &[1, 2, 3], 1), Ok(()));
+    }
+
+    #[test]
+    fn only_a_kick_may_start_while_a_group_has_no_quorum() {
+        let observed = Observed { alive: [1].into(), ..Observed::default() };
+        assert_eq!(may_go(&cluster(3), &observed, 2, true), Ok(()));
+        let refused = may_go(&cluster(3), &observed, 2, false).expect_err("it cannot complete").to_string();
+        assert!(refused.contains("the stores [n2, n3] are down"), "{refused}");
     }
 }

@@ -31,7 +31,8 @@ pub enum StoreState {
     Joining = 1,
     /// Leaving voluntarily: its replicas move to other stores, then it is removed.
     Leaving = 2,
-    /// Being removed by an operator. Its replicas move to other stores if it is running, and are dropped at once if it is not.
+    /// Being removed by an operator. Its name and address are free at once. While it is down, a replica that no store can
+    /// replace is dropped.
     Kicked = 3,
     /// A membership reserved for a store that will join with this peer address (etcd's `MemberAdd`).
     Reserved = 4,

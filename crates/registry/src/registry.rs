@@ -399,7 +399,7 @@ mod tests {
                 number,
                 step: step as i32,
                 version,
-                replaces: 0,
+                ..Default::default()
             })
         };
         assert!(change(&mut registry, step(7, meta_command::Step::Place, 0)).exists);

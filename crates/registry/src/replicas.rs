@@ -12,6 +12,7 @@ use pontoon_raft_core::types::GroupId;
 use super::META_GROUP;
 use super::commands::{MetaReply, meta_command};
 use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState, StoreState};
+use super::version::ClusterVersion;
 
 impl GroupRecord {
     /// Adds a replica with a number that this group has never used.
@@ -31,12 +32,20 @@ impl Registry {
             && self.stores.get(&replica.store).is_some_and(|store| store.state() == StoreState::Member)
     }
 
+    /// Returns whether the store is kicked, and may keep its replica of the registry as a learner until its other replicas
+    /// are gone. Every release of the cluster version 0.5 applies that demotion, so it needs no other check.
+    pub(super) fn parks(&self, store: u64) -> bool {
+        self.version() >= ClusterVersion::V0_5
+            && self.stores.get(&store).is_some_and(|it| it.state() == StoreState::Kicked)
+    }
+
     pub(super) fn move_replica(&mut self, step: meta_command::MoveReplica) -> MetaReply {
         use meta_command::Step;
         let kind = step.step();
         let meta_command::MoveReplica { group, store, number, .. } = step;
         let host = self.stores.get(&store);
         let takes = host.is_some_and(|s| s.stays() && !s.learner);
+        let is_parked = self.parks(store);
         let Some(mut record) = self.group(GroupId(group)).cloned() else {
             return MetaReply::missing(format!("there is no group {group}"));
         };
@@ -112,7 +121,7 @@ impl Registry {
                 }
             }
             (Step::Demote, Some(at)) => {
-                if self.join_delays_demotion() {
+                if !is_parked && self.join_delays_demotion() {
                     return MetaReply::exists("a store has begun to join since this step was planned");
                 }
                 let replica = &mut record.replicas[at];
@@ -123,7 +132,9 @@ impl Registry {
                     ));
                 }
                 replica.state = ReplicaState::JoiningLearner as i32;
-                (self.sites.in_use, self.sites.demotes) = (true, true);
+                if !is_parked {
+                    (self.sites.in_use, self.sites.demotes) = (true, true);
+                }
             }
             (Step::Promote, Some(at)) => {
                 let replica = &mut record.replicas[at];
@@ -141,6 +152,7 @@ impl Registry {
             }
         }
         record.version += 1;
+        self.record_moves(&mut record, &step);
         self.put_group(record);
         done
     }

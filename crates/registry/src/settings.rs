@@ -149,7 +149,13 @@ impl KeyspaceChange {
             settings: Some(settings).filter(|settings| *settings != KeyspaceSettings::default()),
             certificates: Vec::new(),
         };
-        Some(UpdateKeyspaceRequest { definition: Some(definition), fields, add_aliases, remove_aliases })
+        Some(UpdateKeyspaceRequest {
+            definition: Some(definition),
+            fields,
+            add_aliases,
+            remove_aliases,
+            detach: false,
+        })
     }
 }
 

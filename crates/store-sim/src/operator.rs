@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_cluster::{change_registry, observed};
-use pontoon_node::meta::meta_command::{Change, CreateGroup, DeleteGroup, MoveReplica, RemoveStore, Step};
+use pontoon_node::meta::meta_command::{Change, CreateGroup, DeleteGroup, RemoveStore};
 use pontoon_node::meta::{DEFAULT_GROUP, DEFAULT_NAME, GroupKind, MetaReply, StoreState, may_go};
 use pontoon_node::{GroupId, StoreId};
 use pontoon_node_sim::Fault;
@@ -137,14 +137,7 @@ impl Operator {
         let targets = registry.stores.values().filter(|it| it.state() == StoreState::Member);
         let to = world.pick(targets.filter(|store| record.on(store.store).is_none()));
         let Some((from, to)) = world.pick(record.voters()).zip(to) else { return };
-        let step = MoveReplica {
-            group: record.group,
-            store: to.store,
-            number: record.next_number,
-            step: Step::Place as i32,
-            version: record.version,
-            replaces: from.store,
-        };
+        let (step, _) = record.request_move(from.store, to.store);
         if self.change(Change::MoveReplica(step)).await.is_done() {
             world.event(
                 "move started",
@@ -172,7 +165,7 @@ impl Operator {
         let members: Vec<_> = members.map(|it| it.id()).filter(|store| !leaving.contains(store)).collect();
         if members.len() > REPLICAS
             && let Some(store) = world.pick(members)
-            && may_go(&registry, &observed(&services.node), store.0).is_ok()
+            && may_go(&registry, &observed(&services.node), store.0, true).is_ok()
         {
             self.remove_store(store, world.chance(300)).await;
         }

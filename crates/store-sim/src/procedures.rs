@@ -182,7 +182,7 @@ pub(crate) fn is_drained(cluster: &Cluster, store: StoreId) -> anyhow::Result<()
 /// Applies the admin API's check of a removal.
 fn may_remove(cluster: &Cluster, store: StoreId) -> anyhow::Result<()> {
     let (_, services) = cluster.world().pick(cluster.serving()).context("no store serves")?;
-    Ok(may_go(&services.registry(), &observed(&services.node), store.0)?)
+    Ok(may_go(&services.registry(), &observed(&services.node), store.0, false)?)
 }
 
 async fn load(tenant: &Tenant, done: &CancellationToken) {

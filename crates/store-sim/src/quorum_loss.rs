@@ -21,7 +21,7 @@ use pontoon_archive::{SavedGroup, Until, assemble, current_history, locate};
 use pontoon_cluster::internal::{begin_recovery, plan_recovery};
 use pontoon_kv::archive::LiveKeys;
 use pontoon_node::meta::internal::OnlineRecovery;
-use pontoon_node::meta::meta_command::{Change, CreateGroup, DeleteGroup, MoveReplica, Step};
+use pontoon_node::meta::meta_command::{Change, CreateGroup, DeleteGroup};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
 use pontoon_node::{GroupId, StoreId};
 use pontoon_node_sim::machines::{Exit, Machines as _, crash, wait_for_sync};
@@ -139,15 +139,7 @@ async fn start_moves(cluster: &Cluster, operator: &Operator, registry: &Registry
     let moves = registry.groups.values().filter(|_| world.chance(400)).filter_map(|record| {
         let store =
             world.pick(registry.stores.keys().copied().filter(|store| record.on(*store).is_none()))?;
-        let (replaces, step) = (world.pick(record.voters())?.store, Step::Place as i32);
-        Some(MoveReplica {
-            group: record.group,
-            store,
-            number: record.next_number,
-            step,
-            version: record.version,
-            replaces,
-        })
+        Some(record.request_move(world.pick(record.voters())?.store, store).0)
     });
     let moves: Vec<_> = moves.collect();
     join_all(moves.into_iter().map(|step| operator.change(Change::MoveReplica(step)))).await;
@@ -174,7 +166,7 @@ async fn confirm(cluster: &Cluster, lost: &BTreeSet<StoreId>) -> anyhow::Result<
         ensure!(plan.groups.iter().all(|group| group.missing.is_empty()), "the plan is incomplete: {plan:?}");
         return Ok(false);
     }
-    let request = ApplyRecoveryRequest { lost, confirm: plan.confirm, note: String::new() };
+    let request = ApplyRecoveryRequest { lost, confirm: plan.confirm, note: String::new(), detach: true };
     begin_recovery(&services.node, CLUSTER_ID, &registry, request).await?;
     cluster.world().event("recovery confirmed", format_args!("{:?}", plan.groups));
     Ok(true)

@@ -97,6 +97,8 @@ impl Definer<'_> {
 
     async fn update(&self, name: &str, change: KeyspaceChange) -> Result<(), Status> {
         let Some(request) = change.into_update(name.to_owned()) else { return Ok(()) };
+        // A copy needs only its definition, and must not wait for replicas and leaders to move.
+        let request = pontoon_proto::v1::UpdateKeyspaceRequest { detach: true, ..request };
         self.0.in_time(KeyspacesClient::new(self.0.channel.clone()).update_keyspace(request)).await.map(drop)
     }
 

@@ -1,6 +1,7 @@
 //! `pontoon keyspace create`, `set`, `limit`, `close` and `open`, and the two calls behind them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use pontoon_cluster::{UsageError, keyspace_name};
@@ -12,8 +13,10 @@ use super::access::set_closed;
 use super::setting_flags::{CREATE, SET, SettingFlags, Values};
 use super::{bulk, limits};
 use crate::Global;
+use crate::client::completion::{WAIT_DEFAULT, until_done};
 use crate::connect::{Retry, ask_any};
 use crate::group::GroupDescription;
+use crate::units;
 
 /// The arguments of `keyspace create`.
 #[derive(Args, Debug)]
@@ -38,6 +41,12 @@ pub(crate) struct SetArgs {
     /// Remove an alias; repeatable
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     remove_alias: Vec<String>,
+    /// Return once the change is recorded, before all stores have it and replicas have moved
+    #[arg(long)]
+    detach: bool,
+    /// How long to wait until the change holds; it continues afterwards
+    #[arg(long, value_name = "D", default_value = "10m", value_parser = units::positive_duration)]
+    wait: Duration,
 }
 
 /// Runs `keyspace create`.
@@ -57,16 +66,20 @@ pub(crate) async fn run_create(args: CreateArgs, global: &Global) -> anyhow::Res
 
 /// Runs `keyspace set`, without printing the result. Returns whether the name is that of a log.
 pub(crate) async fn run_set(args: SetArgs, global: &Global) -> anyhow::Result<bool> {
-    let SetArgs { name, settings: SettingFlags(values), remove_alias } = args;
+    let SetArgs { name, settings: SettingFlags(values), remove_alias, detach, wait } = args;
     if values.is_empty() && remove_alias.is_empty() {
         return Err(UsageError::new(format!(
             "nothing to set for {name:?}; give a flag such as --replicas 5, or see `pontoon keyspace set --help`"
         ))
         .into());
     }
-    update(UpdateKeyspaceRequest { remove_aliases: remove_alias, ..values.update(&name) }, global)
-        .await
-        .map(|updated| updated.keyspace.is_some_and(|it| it.is_log))
+    update(
+        UpdateKeyspaceRequest { remove_aliases: remove_alias, detach, ..values.update(&name) },
+        wait,
+        global,
+    )
+    .await
+    .map(|updated| updated.keyspace.is_some_and(|it| it.is_log))
 }
 
 /// Runs `keyspace limit`.
@@ -78,7 +91,7 @@ pub(crate) async fn run_limit(name: String, values: &Values, global: &Global) ->
         ))
         .into());
     }
-    let after = update(values.update(&name), global).await?;
+    let after = update(values.update(&name), WAIT_DEFAULT, global).await?;
     limits::print(name, after.limits.unwrap_or_default(), global)
 }
 
@@ -108,13 +121,14 @@ pub(crate) async fn create(definition: NewKeyspace, global: &Global) -> anyhow::
     Ok(created.await?.keyspace.unwrap_or_default())
 }
 
-/// Changes the definition of a keyspace or a log, and returns it.
+/// Changes the definition of a keyspace or a log, and returns it once the change holds.
 pub(crate) async fn update(
     request: UpdateKeyspaceRequest,
+    wait: Duration,
     global: &Global,
 ) -> anyhow::Result<KeyspaceDescription> {
-    let updated = ask_any(global, Retry::Always, async |channel| {
-        KeyspacesClient::new(channel).update_keyspace(request.clone()).await
+    let updated = until_done(global, wait, request, async |channel, request| {
+        KeyspacesClient::new(channel).update_keyspace(request).await
     });
     updated.await
 }

@@ -82,7 +82,7 @@ impl Values {
             definition: Some(definition),
             fields: changed.map(|setting| setting.field.to_owned()).collect(),
             add_aliases: add_aliases.unwrap_or_default(),
-            remove_aliases: Vec::new(),
+            ..UpdateKeyspaceRequest::default()
         }
     }
 

@@ -41,7 +41,7 @@ struct Drained {
 }
 
 async fn set_draining(store: String, undo: bool, global: &Global) -> anyhow::Result<DrainStoreResponse> {
-    let request = DrainStoreRequest { store, undo };
+    let request = DrainStoreRequest { store, undo, detach: true };
     ask_any(global, Retry::Always, async |channel| {
         PlacementClient::new(channel).drain_store(request.clone()).await
     })

@@ -1,14 +1,15 @@
 //! `pontoon leave`, `kick` and `moves`: remove stores, and show the resulting replica moves.
 
+use std::cell::RefCell;
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
-use pontoon_cluster::{Endpoint, HostPort};
+use pontoon_cluster::{Endpoint, HostPort, one_line};
 use pontoon_proto::v1::{
-    IdentityRequest, KickStoreRequest, LeaveRequest, ListMovesRequest, ListStoresRequest, ListStoresResponse,
-    MemberPhase, Move, StoreState, StoreSummary,
+    IdentityRequest, KickStoreRequest, LeaveRequest, ListMovesRequest, ListMovesResponse, ListStoresRequest,
+    ListStoresResponse, MemberPhase, Move, StoreState, StoreSummary,
 };
 use serde::Serialize;
 
@@ -23,6 +24,8 @@ use crate::units;
 const REPLICAS_DEFAULT: usize = 3;
 /// The polling interval for replica moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A removal without progress for this long has its reason printed.
+const STALL_MIN: Duration = Duration::from_secs(5);
 
 /// Flags that control the wait for a store's removal.
 #[derive(Args, Debug)]
@@ -76,23 +79,14 @@ struct Removed {
 
 /// Removes the contacted store from the cluster.
 pub(crate) async fn leave(args: LeaveArgs, global: &Global) -> anyhow::Result<()> {
-    // List the other stores first: the leaving store cannot report the end of its own removal.
-    let stores = stores(global).await?;
     if !args.yes && consent::can_ask() {
         let own =
             ask(global, Retry::Always, async |client| client.identity(IdentityRequest {}).await).await?;
-        have_agreed(&stores.stores, |store| store.store == own.store)?;
+        have_agreed(&stores(global).await?.stores, |store| store.store == own.store)?;
     }
-    let answer =
-        ask(global, Retry::IfNotConnected, async |client| client.leave(LeaveRequest {}).await).await?;
-    let others = stores.stores.iter().filter(|s| s.store != answer.store);
-    // Follow the removal through the other stores' advertised client addresses. Keep `--endpoints` as a
-    // fallback, because those addresses may be unreachable from this machine.
-    let known = others.filter_map(|s| s.client.parse::<HostPort>().ok()).map(Endpoint::from);
-    let endpoints = known.chain(global.endpoints.iter().cloned()).collect();
-    let others = Global { endpoints, ..global.clone() };
-    let left = Removed { store: Hex(answer.store), name: answer.name, state: "left" };
-    gone(left, args.wait, global, &others).await
+    let request = LeaveRequest { detach: true };
+    let answer = ask(global, Retry::IfNotConnected, async |client| client.leave(request).await).await?;
+    gone(Removed { store: Hex(answer.store), name: answer.name, state: "left" }, args.wait, global).await
 }
 
 async fn stores(global: &Global) -> anyhow::Result<ListStoresResponse> {
@@ -139,52 +133,65 @@ pub(crate) async fn kick(args: KickArgs, global: &Global) -> anyhow::Result<()> 
         };
         have_agreed(&stores(global).await?.stores, matches)?;
     }
-    let request = KickStoreRequest { store: args.store };
+    let request = KickStoreRequest { store: args.store, detach: true };
     let answer =
         ask(global, Retry::IfNotConnected, async |client| client.kick_store(request.clone()).await).await?;
     let kicked = Removed { store: Hex(answer.store), name: answer.name, state: "kicked" };
-    gone(kicked, args.wait, global, global).await
+    gone(kicked, args.wait, global).await
 }
 
 /// Waits for a store's removal unless `--detach` is set, and prints the result.
-async fn gone(mut gone: Removed, wait: WaitArgs, global: &Global, asked: &Global) -> anyhow::Result<()> {
+async fn gone(mut gone: Removed, wait: WaitArgs, global: &Global) -> anyhow::Result<()> {
     if wait.detach {
         gone.state = "leaving";
     } else {
         let name = if gone.name.is_empty() { gone.store.to_string() } else { gone.name.clone() };
-        wait_until_gone(&name, gone.store.0, wait.wait, asked).await?;
+        wait_until_gone(&name, gone.store.0, wait.wait, global).await?;
     }
     global.output.print(&gone, |g| format!("{} ({}): {}", g.name, g.store, g.state))
 }
 
+/// Follows a removal both at `--endpoints` and at the other stores. The endpoints may lead only to the store that exits, and the
+/// others' advertised addresses may be unreachable from this machine.
 async fn wait_until_gone(name: &str, store: u64, wait: Duration, global: &Global) -> anyhow::Result<()> {
-    let started = Instant::now();
-    let mut progress = RemovalProgress::default();
-    loop {
-        let request = ListMovesRequest { store };
-        let answer = ask(global, Retry::Always, async |client| client.list_moves(request).await).await;
-        let answer = match answer {
-            Ok(answer) if !answer.known => {
-                return Ok(());
+    let (progress, pending) = (RefCell::new(RemovalProgress::default()), RefCell::new(None));
+    let follow = async |asked: &Global| {
+        // The call waits, so that a store can report the end of its own removal before it exits.
+        let wait_ms = u64::try_from(POLL_INTERVAL.min(global.timeout / 2).as_millis()).unwrap_or(0);
+        let request = ListMovesRequest { store, wait_ms };
+        loop {
+            let next = tokio::time::sleep(Duration::from_millis(wait_ms));
+            match ask(asked, Retry::Always, async |client| client.list_moves(request).await).await {
+                Ok(answer) if !answer.known => return,
+                Ok(answer) => {
+                    progress.borrow_mut().show(name, &answer);
+                    let fallback = || format!("store {name} still has {} replicas", answer.replicas);
+                    *pending.borrow_mut() =
+                        Some(if answer.pending.is_empty() { fallback() } else { answer.pending });
+                }
+                // Elections and restarts cause transient errors.
+                Err(error) => _ = pending.borrow_mut().get_or_insert_with(|| one_line(&error)),
             }
-            Ok(answer) => Some(answer),
-            // Elections and restarts cause transient errors, so an error is fatal only after the timeout.
-            Err(error) if started.elapsed() >= wait => {
-                return Err(error);
-            }
-            Err(_) => None,
-        };
-        if let Some(answer) = answer {
-            progress.show(name, answer.replicas);
-            if started.elapsed() >= wait {
-                bail!(
-                    "{name} still has {} replicas after {wait:?}; the removal continues in the background; `pontoon moves` shows \
-                     what is left",
-                    answer.replicas
-                );
-            }
+            next.await;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let follow_others = async {
+        let others = stores(global).await.map(|all| all.stores).unwrap_or_default();
+        let others =
+            others.iter().filter(|it| it.store != store).filter_map(|it| it.client.parse::<HostPort>().ok());
+        follow(&Global { endpoints: others.map(Endpoint::from).collect(), ..global.clone() }).await;
+        // The next command goes to the endpoints, so let them apply the removal too.
+        tokio::time::sleep(4 * POLL_INTERVAL).await;
+    };
+    tokio::select! {
+        () = follow(global) => Ok(()),
+        () = follow_others => Ok(()),
+        () = tokio::time::sleep(wait) => bail!(
+            "{name} is not removed after {wait:?}: {}; the removal continues, so keep the store and its data until \
+             `pontoon store remove {}` succeeds",
+            pending.take().unwrap_or_else(|| "no store answers".to_owned()),
+            Hex(store)
+        ),
     }
 }
 
@@ -195,12 +202,25 @@ struct RemovalProgress {
     /// The highest number of replicas seen remaining on the store, which is the progress bar's total.
     total: u64,
     remaining: Option<u64>,
+    /// The time of the last progress, until a stall has been reported.
+    progressed_at: Option<Instant>,
 }
 
 impl RemovalProgress {
-    fn show(&mut self, name: &str, remaining: u64) {
+    fn show(&mut self, name: &str, answer: &ListMovesResponse) {
+        // A departing store gets no replicas, so a higher count comes from a store that lags.
+        let remaining = self.remaining.map_or(answer.replicas, |known| known.min(answer.replicas));
         self.total = self.total.max(remaining);
         let has_changed = self.remaining.replace(remaining) != Some(remaining);
+        if has_changed {
+            self.progressed_at = Some(Instant::now());
+        } else if !answer.pending.is_empty()
+            && self.progressed_at.take_if(|at| at.elapsed() >= STALL_MIN).is_some()
+        {
+            // Erase the bar.
+            self.bar = Progress::default();
+            note(&answer.pending);
+        }
         let (done, total) = (self.total - remaining, self.total);
         if std::io::stderr().is_terminal() {
             self.bar.at(done, total, &format!("{done}/{total} replicas moved from {name}"));
@@ -217,6 +237,8 @@ struct MoveRow {
     store: Hex,
     name: String,
     phase: &'static str,
+    /// The reason for the move; empty if it is not recorded.
+    priority: String,
 }
 
 impl From<Move> for MoveRow {
@@ -225,7 +247,14 @@ impl From<Move> for MoveRow {
             MemberPhase::Remove => "remove",
             _ => "catch-up",
         };
-        Self { group: m.group, group_id: m.group_id, store: Hex(m.store), name: m.name, phase }
+        Self {
+            group: m.group,
+            group_id: m.group_id,
+            store: Hex(m.store),
+            name: m.name,
+            phase,
+            priority: m.priority,
+        }
     }
 }
 
@@ -238,7 +267,7 @@ struct Moves {
 pub(crate) async fn moves(args: MovesArgs, global: &Global) -> anyhow::Result<()> {
     let mut shown: Option<Vec<MoveRow>> = None;
     loop {
-        let request = ListMovesRequest { store: 0 };
+        let request = ListMovesRequest::default();
         let answer = ask(global, Retry::Always, async |client| client.list_moves(request).await).await?;
         let rows: Vec<_> = answer.moves.into_iter().map(MoveRow::from).collect();
         let is_idle = rows.is_empty();
@@ -265,9 +294,10 @@ fn moves_table(moves: &Moves) -> String {
             m.name.clone(),
             m.store.to_string(),
             m.phase.to_owned(),
+            m.priority.clone(),
         ]
     });
-    table(&["group", "id", "store", "store id", "phase"], rows)
+    table(&["group", "id", "store", "store id", "phase", "priority"], rows)
 }
 
 #[cfg(test)]

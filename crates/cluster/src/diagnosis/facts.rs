@@ -54,10 +54,11 @@ impl<'a> Facts<'a> {
         silent.filter(|id| self.store(*id).is_some_and(|store| store.alive) == alive).collect()
     }
 
-    /// The stores that belong to the cluster.
+    /// The stores that belong to the cluster, and are expected to run.
     pub(super) fn members(&self) -> impl Iterator<Item = &'a StoreSummary> {
         let belongs = |store: &&StoreSummary| {
             matches!(store.state(), StoreState::Member | StoreState::Leaving | StoreState::Fenced)
+                || (store.state() == StoreState::Kicked && store.alive)
         };
         self.health.stores.iter().filter(belongs)
     }

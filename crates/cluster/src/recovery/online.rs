@@ -247,7 +247,7 @@ pub async fn begin_recovery(
     registry: &Registry,
     request: ApplyRecoveryRequest,
 ) -> Result<(), Status> {
-    let (ApplyRecoveryRequest { lost, confirm, note }, last) = (request, OnlineRecovery::of(registry));
+    let (ApplyRecoveryRequest { lost, confirm, note, .. }, last) = (request, OnlineRecovery::of(registry));
     if note.len() > NOTE_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
             "the note has more than {NOTE_BYTES_MAX} bytes; shorten it"

@@ -67,7 +67,8 @@ pub(super) async fn set(State(site): State<Site>, req: ApiRequest, body: Bytes) 
     if draining {
         check_confirmation(&found.name, &confirm)?;
     }
-    let request = DrainStoreRequest { store: id(store_id), undo: !draining };
+    // The page shows the progress.
+    let request = DrainStoreRequest { store: id(store_id), undo: !draining, detach: true };
     rpc::placement(site.service()).drain_store(req.caller.admin(request)).await?;
     Ok(site.changed())
 }

@@ -166,8 +166,7 @@ pub(super) async fn moves(State(site): State<Site>, req: ApiRequest) -> ApiResul
 /// as backups.
 async fn cluster(site: &Site, caller: &Caller) -> Result<Moves, ApiError> {
     let mut client = rpc::admin(site.service());
-    let moving =
-        client.list_moves(caller.admin(api::ListMovesRequest { store: 0 })).await?.into_inner().moves;
+    let moving = client.list_moves(caller.admin(api::ListMovesRequest::default())).await?.into_inner().moves;
     let health = client.health(caller.admin(api::HealthRequest::default())).await?.into_inner();
     let response = client.status(caller.admin(api::StatusRequest::default())).await?.into_inner();
     let status = match response.view {

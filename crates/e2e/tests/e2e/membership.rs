@@ -1,5 +1,6 @@
 //! Stores that join, leave, restart or are lost, and the placement of replicas on them.
 
+mod completion;
 mod connections;
 mod continuity;
 mod fence;
@@ -11,4 +12,5 @@ mod placement;
 mod recover;
 mod recover_online;
 mod releases;
+mod removal;
 pub(crate) mod zones;

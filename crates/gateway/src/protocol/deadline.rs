@@ -5,14 +5,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue};
+use http::HeaderMap;
 use http_body::Frame;
 use pontoon_kv::FastPathResponse;
+pub(crate) use pontoon_kv::pending::{TIMEOUT, time_left};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
-
-pub(crate) const TIMEOUT: &str = "grpc-timeout";
 
 /// Ends a call with DEADLINE_EXCEEDED once `limit` has passed. A unary response that has begun is completed, but a stream is not.
 pub(crate) async fn enforce(
@@ -78,29 +77,10 @@ pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// Parses `grpc-timeout` and subtracts a margin. tonic has its own timer for the same header, which reports CANCELLED; ours must
-/// fire first.
-pub(crate) fn time_left(timeout: &HeaderValue) -> Option<Duration> {
-    let text = timeout.to_str().ok()?;
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 {
-        return None;
-    }
-    let n: u64 = digits.parse().ok()?;
-    let limit = match unit {
-        "H" => Duration::from_secs(n * 3600),
-        "M" => Duration::from_secs(n * 60),
-        "S" => Duration::from_secs(n),
-        "m" => Duration::from_millis(n),
-        "u" => Duration::from_micros(n),
-        "n" => Duration::from_nanos(n),
-        _ => return None,
-    };
-    Some(limit - (limit / 10).min(Duration::from_millis(20)))
-}
-
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use super::*;
 
     #[test]

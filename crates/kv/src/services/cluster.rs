@@ -9,14 +9,14 @@ use pontoon_proto::etcdserverpb::{
     MemberUpdateResponse,
 };
 use pontoon_raft_core::types::StoreId;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::EtcdServices;
-use crate::consensus::{
-    Consensus, DIALLED_AGAIN, MemberChange, MemberChangeError, MemberInfo, propose_status, read_status,
-};
+use crate::consensus::{Consensus, MemberChange, MemberChangeError, MemberInfo, propose_status, read_status};
 use crate::keyspace::{dialled_address, url_for_client};
 use crate::mvcc::state::Keyspace;
+use crate::pending;
 
 /// The time that a non-linearizable member list waits for a read barrier before it uses local state.
 const READ_BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
@@ -51,13 +51,14 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
+        let deadline = pending::deadline(&request);
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_admin()?;
         let dialled = dialled(&request);
         let request = request.into_inner();
         let peer_address = peer_address(&request.peer_ur_ls)?;
         let change = MemberChange::Add { peer_address: peer_address.clone(), learner: request.is_learner };
-        let id = self.change(change).await?;
+        let id = self.change(change, deadline).await?;
         let member = Member {
             id: id.0,
             peer_ur_ls: request.peer_ur_ls,
@@ -73,17 +74,12 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
+        let deadline = pending::deadline(&request);
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_admin()?;
         let dialled = dialled(&request);
         let store = StoreId(request.get_ref().id);
-        if !self.consensus().may_lose(store) {
-            tokio::time::sleep(DIALLED_AGAIN).await;
-            if !self.consensus().may_lose(store) {
-                return Err(Status::unavailable("etcdserver: unhealthy cluster"));
-            }
-        }
-        self.change(MemberChange::Remove(store)).await?;
+        self.change(MemberChange::Remove(store), deadline).await?;
         let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         Ok(Response::new(MemberRemoveResponse { header: self.header(&keyspace, 0), members }))
     }
@@ -92,6 +88,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
+        let deadline = pending::deadline(&request);
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_admin()?;
         let dialled = dialled(&request);
@@ -102,7 +99,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
                 "pontoon: a running store advertises its own peer address; restart it with --advertise-peer instead",
             ));
         }
-        self.change(MemberChange::Readdress(StoreId(request.id), address)).await?;
+        self.change(MemberChange::Readdress(StoreId(request.id), address), deadline).await?;
         let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         Ok(Response::new(MemberUpdateResponse { header: self.header(&keyspace, 0), members }))
     }
@@ -111,10 +108,11 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
+        let deadline = pending::deadline(&request);
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_admin()?;
         let dialled = dialled(&request);
-        self.change(MemberChange::Promote(StoreId(request.get_ref().id))).await?;
+        self.change(MemberChange::Promote(StoreId(request.get_ref().id)), deadline).await?;
         let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         Ok(Response::new(MemberPromoteResponse { header: self.header(&keyspace, 0), members }))
     }
@@ -142,8 +140,8 @@ impl<C: Consensus> EtcdServices<C> {
         self.consensus().members(keyspace.group()).into_iter().map(member).collect()
     }
 
-    async fn change(&self, change: MemberChange) -> Result<StoreId, Status> {
-        self.consensus().change_members(change).await.map_err(|error| match error {
+    async fn change(&self, change: MemberChange, deadline: Instant) -> Result<StoreId, Status> {
+        self.consensus().change_members(change, deadline).await.map_err(|error| match error {
             MemberChangeError::NotFound => Status::not_found("etcdserver: member not found"),
             MemberChangeError::AddressExists => {
                 Status::failed_precondition("etcdserver: Peer URLs already exists")
@@ -161,6 +159,8 @@ impl<C: Consensus> EtcdServices<C> {
                     "etcdserver: re-configuration failed due to not enough started members",
                 )
             }
+            MemberChangeError::Unhealthy => Status::unavailable("etcdserver: unhealthy cluster"),
+            MemberChangeError::Pending(reason) => pending::status(&reason),
             MemberChangeError::Propose(error) => propose_status(&error),
         })
     }

@@ -125,7 +125,11 @@ impl Consensus for Alone {
         }]
     }
 
-    async fn change_members(&self, change: MemberChange) -> Result<StoreId, MemberChangeError> {
+    async fn change_members(
+        &self,
+        change: MemberChange,
+        _: tokio::time::Instant,
+    ) -> Result<StoreId, MemberChangeError> {
         match change {
             MemberChange::Remove(STORE) => Err(MemberChangeError::Last("it is alone".to_owned())),
             MemberChange::Promote(STORE) => Err(MemberChangeError::NotLearner),

@@ -2,6 +2,8 @@
 //!
 //! Each `try_` method returns a [`ControlError`]. The method without the prefix returns that error's message.
 
+use std::time::Duration;
+
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 use tokio::sync::oneshot;
 
@@ -10,6 +12,8 @@ use crate::apply::Work;
 use crate::error::ControlError;
 use crate::shard::Input;
 use crate::state_machine::SnapshotReader;
+
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
     /// Transfers leadership to the replica on `to`, or to the most up-to-date follower. Returns once the transfer has
@@ -144,6 +148,26 @@ impl Node {
     #[doc(hidden)]
     pub async fn replace_state(&self, group: GroupId, reason: impl Into<String>) -> Result<(), String> {
         self.try_replace_state(group, reason).await.map_err(|error| error.to_string())
+    }
+
+    /// Waits until the group has a leader and a term for which `fits` holds, and returns them. The leader that this store knows
+    /// at the start may have been deposed, so a quorum must confirm it.
+    #[doc(hidden)]
+    pub async fn confirmed_leader(
+        &self,
+        group: GroupId,
+        fits: impl Fn(StoreId, u64) -> bool,
+    ) -> (StoreId, u64) {
+        let known = || self.leadership(group).and_then(|(term, leader)| Some((leader?, term)));
+        let at_start = known();
+        loop {
+            if let Some(led) = known().filter(|(leader, term)| fits(*leader, *term))
+                && (Some(led) != at_start || (self.read_barrier(group).await.is_ok() && known() == Some(led)))
+            {
+                return led;
+            }
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns a snapshot of this store's replica with its index, or `None` if the replica is not running.

@@ -1,10 +1,10 @@
 //! The calls that change the stores and groups of a managed cluster. Each records its intent in the registry, so the
 //! change completes even if the caller stops, and each is safe to repeat.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
+use pontoon_raft_core::types::{GroupId, StoreId};
 
 use super::Store;
 use super::address::{host, is_loopback};
@@ -12,14 +12,14 @@ use super::error::{ClusterError, StoreError};
 use super::handle::GroupHandle;
 use super::managed::{Managed, replacement_of};
 use super::members::next_steps;
-use super::waits::{Wait, groups_wait, move_wait, quorum_loss};
-use crate::meta::meta_command::{
-    Change, CreateGroup, CreatePlaced, MoveReplica, ReaddressStore, RemoveStore, Step,
-};
+use super::wire::{Call, Request};
+use crate::meta::internal::Wait;
+use crate::meta::meta_command::{Change, CreateGroup, CreatePlaced, ReaddressStore, RemoveStore};
 use crate::meta::{
-    GroupKind, GroupRecord, MetaCommand, Registry, StoreRecord, StoreState, check_group_name, may_go,
+    GroupKind, GroupRecord, MetaCommand, MoveOutcome, Registry, StoreRecord, StoreState, check_group_name,
+    may_go,
 };
-use crate::mover::{is_busy, is_kept, is_settled};
+use crate::mover::{is_busy, is_settled, removal_wait};
 
 pub(super) fn named<'a>(registry: &'a Registry, name: &str) -> Result<&'a GroupRecord, ClusterError> {
     registry.group_named(name).ok_or_else(|| ClusterError::NoSuchGroup { name: name.to_owned() })
@@ -37,13 +37,10 @@ fn check_known(registry: &Registry, store: StoreId) -> Result<(), ClusterError> 
     if registry.removed.contains_key(&store.0) { Ok(()) } else { member(registry, store).map(drop) }
 }
 
-/// Checks that the store's replicas can move. A removal cannot be undone, so it must not start if it cannot complete.
-fn check_movable(registry: &Registry, alive: &BTreeSet<u64>, store: StoreId) -> Result<(), ClusterError> {
-    let is_removed = registry.stores.get(&store.0).is_none_or(StoreRecord::goes);
-    let mut groups = registry.group_sorts().filter(|group| !is_removed && group.on(store.0).is_some());
-    groups
-        .find_map(|group| quorum_loss(group, alive))
-        .map_or(Ok(()), |reason| Err(ClusterError::refused(reason)))
+/// Checks that the store's removal may start.
+fn check_removal(managed: &Managed, registry: &Registry, store: StoreId) -> Result<(), ClusterError> {
+    may_go(registry, &managed.observed(), store.0, false)
+        .map_err(|why| ClusterError::refused(why.to_string()))
 }
 
 /// Checks the arguments of a call that creates a group.
@@ -66,7 +63,7 @@ fn is_moving(registry: &Registry, group: &GroupRecord) -> bool {
     group
         .replicas
         .iter()
-        .any(|it| !is_settled(it) || (it.replaces != 0 && !is_kept(registry, group, it.replaces)))
+        .any(|it| !is_settled(it) || (it.replaces != 0 && !registry.keeps_replaced(group, it.replaces)))
 }
 
 /// Management of the cluster. These methods need [`StoreBuilder::manage`](crate::StoreBuilder::manage), and work on any
@@ -146,18 +143,32 @@ impl Store {
         managed.registry().groups.values().map(handle).collect()
     }
 
-    /// Deletes a group. Every store then deletes the log and the directory of its replica, a stopped store when it
-    /// returns.
+    /// Deletes a group, and waits until no store that this one reaches serves it. Every store then deletes the log and the
+    /// directory of its replica, a stopped store when it returns.
     ///
     /// # Errors
     /// The group does not exist.
     pub async fn delete_group(&self, name: &str) -> Result<(), ClusterError> {
-        self.ready().await?.delete(name, self.group(name).await?.id()).await
+        let (managed, group) = (self.ready().await?, self.group(name).await?);
+        let stores = group.stores();
+        managed.delete(name, group.id()).await?;
+        let is_closed = || async {
+            let alive = managed.observed().alive;
+            for store in stores.iter().filter(|store| alive.contains(&store.0)) {
+                let read = Request { group: group.id().0, ..Request::new(Call::Inspect(())) };
+                if managed.send(*store, read).await.is_ok() {
+                    let reason = format!("the group is deleted, but store {} still serves it", store.0);
+                    return Err(ClusterError::Unavailable { reason, outcome_is_unknown: true });
+                }
+            }
+            Ok(())
+        };
+        managed.retry(is_closed).await
     }
 
     /// Moves a group's replica from the store `from` to the store `to`, and waits until the move is complete. The old
-    /// replica is deleted after the new one has caught up. The cluster later moves some replica back if the stores'
-    /// replica counts differ by two or more.
+    /// replica is deleted after the new one has caught up. The balancer leaves the replica on `to`, and may move other
+    /// groups instead.
     ///
     /// # Errors
     /// `from` has no voter of the group, or `to` has one already, is down, or is not a member. The move is cancelled if
@@ -171,10 +182,10 @@ impl Store {
             let refused = |problem: &str, store: StoreId| {
                 Err(ClusterError::refused(format!("store {} {problem}", store.0)))
             };
+            if let Some(started) = group.started_move(from.0, to.0) {
+                return Ok((group.id(), started));
+            }
             match (group.on(from.0), group.on(to.0)) {
-                (old, Some(new)) if old.is_none() || new.replaces == from.0 => {
-                    return Ok((group.id(), new.id()));
-                }
                 _ if is_moving(&registry, group) => {
                     return Err(ClusterError::unavailable(&"another move of the group is in progress"));
                 }
@@ -185,39 +196,27 @@ impl Store {
             if !member(&registry, to)?.stays() || !managed.observed().alive.contains(&to.0) {
                 return refused("is down, joining or leaving, and accepts no replicas", to);
             }
-            if let Some(reason) = quorum_loss(group, &managed.observed().alive) {
+            if let Some(reason) = registry.quorum_loss(group, &managed.observed().alive) {
                 return Err(ClusterError::unavailable(&reason));
             }
-            let (number, version) = (group.next_number, group.version);
-            let step = MoveReplica {
-                group: group.group,
-                store: to.0,
-                number,
-                step: Step::Place as i32,
-                version,
-                replaces: from.0,
-            };
+            let (step, started) = group.request_move(from.0, to.0);
             match managed.change(Change::MoveReplica(step)).await {
                 // The group has changed meanwhile.
                 Err(ClusterError::Refused { reason }) => Err(ClusterError::unavailable(&reason)),
-                placed => placed.map(|_| (group.id(), ReplicaId { store: to, number })),
+                placed => placed.map(|_| (group.id(), started)),
             }
         };
-        let (id, new) = managed.retry(attempt).await?;
+        let (id, started) = managed.retry(attempt).await?;
         self.until(managed, |registry| {
             let Some(group) = registry.group(id) else {
                 return Ok(Err(ClusterError::NoSuchGroup { name: name.to_owned() }));
             };
             let alive = managed.observed().alive;
-            let cause = match group.on(to.0).filter(|replica| replica.id() == new) {
-                _ if group.on(from.0).is_none() => return Ok(Ok(())),
-                Some(_) if is_moving(registry, group) => {
-                    let lost =
-                        registry.meta.iter().chain([group]).find_map(|group| quorum_loss(group, &alive));
-                    return Err(lost.map_or_else(|| move_wait(group), Wait::Blocked));
-                }
-                _ if !alive.contains(&to.0) => format!("store {} is down", to.0),
-                _ => "the cluster's stores have changed".to_owned(),
+            let cause = match registry.move_outcome(group, &started) {
+                MoveOutcome::Done => return Ok(Ok(())),
+                MoveOutcome::Running => return Err(registry.placement_wait([group], &alive)),
+                MoveOutcome::Cancelled if !alive.contains(&to.0) => format!("store {} is down", to.0),
+                MoveOutcome::Cancelled => "the cluster's stores have changed".to_owned(),
             };
             Ok(Err(ClusterError::refused(format!("the move was cancelled, because {cause}"))))
         })
@@ -235,7 +234,8 @@ impl Store {
     }
 
     /// Like [`add_store`](Self::add_store), and removes the store `old` once the new one has joined. The new store may
-    /// take over the address of an old one that is down.
+    /// take over the address of an old one that is down. A running `old` must keep running until
+    /// [`settled`](Self::settled) has returned.
     ///
     /// # Errors
     /// As `add_store`, `old` is not in the cluster, or one of its groups has no quorum.
@@ -282,7 +282,7 @@ impl Store {
                 .filter(|old| !registry.removed.contains_key(&old.0))
                 .map(|old| member(&registry, old))
                 .transpose()?;
-            old.map_or(Ok(()), |old| check_movable(&registry, &managed.observed().alive, old.id()))?;
+            old.map_or(Ok(()), |old| check_removal(managed, &registry, old.id()))?;
             if let Some(old) = old.filter(|old| old.peer_address == address) {
                 if managed.observed().alive.contains(&old.store) {
                     return Err(ClusterError::refused(format!(
@@ -308,25 +308,17 @@ impl Store {
         let attempt = || async {
             let registry = managed.current().await?;
             check_known(&registry, id)?;
-            may_go(&registry, &managed.observed(), id.0)
-                .map_err(|lost| ClusterError::refused(lost.to_string()))?;
-            check_movable(&registry, &managed.observed().alive, id)?;
+            check_removal(managed, &registry, id)?;
             managed.change(Change::RemoveStore(RemoveStore { store: id.0, kick: false })).await
         };
         managed.retry(attempt).await?;
         let is_removed = |registry: &Registry| {
-            if registry.removed.contains_key(&id.0) {
-                return Ok(());
-            }
-            let wait = groups_wait(registry, &managed.observed().alive, |group| group.on(id.0).is_some());
-            let left = registry.groups.replicas_on(id.0);
-            Err(wait.unwrap_or_else(|| {
-                Wait::Pending(format!("{left} replicas of store {} need a store that is up", id.0))
-            }))
+            removal_wait(&self.node, registry, id.0, &managed.observed().alive).map_or(Ok(()), Err)
         };
-        let removed = self.until(managed, is_removed).await;
-        // A store's own copy of the registry ends before its removal does.
-        if id == self.node.store() && self.node.lineages().is_fenced() { Ok(()) } else { removed }
+        // This store's own removal ends the wait as a failure of the store.
+        self.until(managed, is_removed)
+            .await
+            .or_else(|error| is_removed(&managed.registry()).map_err(|_| error))
     }
 
     /// Returns the peer addresses of the stores, from this store's copy of the registry. It includes stores that are
@@ -359,8 +351,8 @@ impl Store {
             }
             let leaves = |store| registry.stores.get(&store).is_some_and(StoreRecord::goes);
             let is_changing =
-                |group: &GroupRecord| group.replicas.iter().any(|it| !is_settled(it) || leaves(it.store));
-            Err(groups_wait(registry, &observed.alive, is_changing).unwrap_or_else(|| {
+                |group: &&GroupRecord| group.replicas.iter().any(|it| !is_settled(it) || leaves(it.store));
+            Err(registry.groups_wait(registry.group_sorts().filter(is_changing), &observed.alive).unwrap_or_else(|| {
                 Wait::Pending(match changing {
                     Some(store) if store.goes() => {
                         format!("the replicas of store {} need a store that is up", store.store)

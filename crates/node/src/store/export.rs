@@ -27,9 +27,9 @@ use super::error::ClusterError;
 use super::handle::GroupHandle;
 use super::managed::Managed;
 use super::replicas::{IMPORTED, Replicas};
-use super::waits::Wait;
 use super::wire::Call;
 use crate::error::describe;
+use crate::meta::internal::Wait;
 use crate::meta::{GroupRecord, Registry};
 use crate::state_machine::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, StateMachine};
 

@@ -54,7 +54,7 @@ fn cancel_additions(registry: &Registry, is_down: impl Fn(u64) -> bool) -> Vec<C
             number,
             step,
             version,
-            replaces: 0,
+            ..MoveReplica::default()
         }))
     };
     registry.groups.sorts().filter_map(|(first, _)| stranded(first)).collect()

@@ -3,10 +3,9 @@
 use super::Store;
 use super::admin::named;
 use super::error::ClusterError;
-use super::waits::{Wait, move_wait, quorum_loss};
 use crate::meta::Registry;
+use crate::meta::internal::Wait;
 use crate::meta::meta_command::{Change, ConfigureGroup};
-use crate::mover::is_settled;
 
 impl Store {
     /// Changes the number of a group's voters, and waits until it has that many. New replicas go to the least loaded stores, and
@@ -20,7 +19,7 @@ impl Store {
         let attempt = || async {
             let registry = managed.current().await?;
             let group = named(&registry, name)?;
-            if let Some(reason) = quorum_loss(group, &managed.observed().alive) {
+            if let Some(reason) = registry.quorum_loss(group, &managed.observed().alive) {
                 return Err(ClusterError::unavailable(&reason));
             }
             let mut configure =
@@ -40,20 +39,17 @@ impl Store {
                 ))));
             }
             let (voters, alive) = (group.voters().count(), managed.observed().alive);
-            if voters == replicas as usize && group.replicas.iter().all(is_settled) {
-                return Ok(Ok(()));
-            }
+            let Some(wait) = registry.replica_count_wait(group, &alive) else { return Ok(Ok(())) };
             let has_target = registry.stores.values().any(|store| {
                 store.stays()
                     && alive.contains(&store.store)
                     && group.voters().all(|it| it.store != store.store)
             });
-            Err(match registry.meta.iter().chain([group]).find_map(|group| quorum_loss(group, &alive)) {
-                Some(reason) => Wait::Blocked(reason),
-                None if voters < replicas as usize && !has_target => Wait::Blocked(format!(
+            Err(match wait {
+                Wait::Pending(_) if voters < replicas as usize && !has_target => Wait::Blocked(format!(
                     "the group {name:?} has {voters} voters, and no further store is up"
                 )),
-                None => move_wait(group),
+                wait => wait,
             })
         };
         self.until(managed, is_complete).await?

@@ -1,6 +1,5 @@
 //! The waits of management calls. Each has a reason, which is logged while it lasts, and returned when it times out.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,58 +9,13 @@ use tokio::time::Instant;
 use super::Store;
 use super::error::ClusterError;
 use super::managed::Managed;
-use crate::meta::{GroupRecord, META_GROUP, Registry};
-use crate::mover::is_settled;
+use crate::meta::internal::Wait;
+use crate::meta::{META_GROUP, Registry};
 
 /// The interval at which a call checks whether its change is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A wait is logged once it has lasted this long.
 const LOG_DELAY: Duration = Duration::from_secs(5);
-
-/// The reason for a wait. A new reason counts as progress, and restarts the timeout.
-#[derive(Clone, PartialEq, Eq)]
-pub(super) enum Wait {
-    /// Work that may take long. Its timeout is the builder's `management_timeout`.
-    Pending(String),
-    /// A store that is down. Its timeout is that of a request's retries.
-    Blocked(String),
-}
-
-/// Describes a group that has no quorum on the `alive` stores, with the remedies.
-pub(super) fn quorum_loss(group: &GroupRecord, alive: &BTreeSet<u64>) -> Option<String> {
-    let down = Vec::from_iter(group.voters().map(|voter| voter.store).filter(|store| !alive.contains(store)));
-    let (name, remedy) = match group.id() {
-        META_GROUP => ("the registry".to_owned(), ""),
-        _ => (format!("the group {:?}", group.name), ", delete the group,"),
-    };
-    (!group.has_quorum(alive)).then(|| {
-        format!(
-            "{name} has no quorum, because the stores {down:?} are down; start them{remedy} or use `Recovery`"
-        )
-    })
-}
-
-/// Returns the reason why the selected groups are still changing. `is_selected` sees one group of each placement.
-pub(super) fn groups_wait(
-    registry: &Registry,
-    alive: &BTreeSet<u64>,
-    is_selected: impl Fn(&GroupRecord) -> bool,
-) -> Option<Wait> {
-    let selected = || registry.group_sorts().filter(|group| is_selected(group));
-    let moving = || selected().find(|group| !group.replicas.iter().all(is_settled));
-    match registry.meta.iter().chain(selected()).find_map(|group| quorum_loss(group, alive)) {
-        Some(reason) => Some(Wait::Blocked(reason)),
-        None => moving().map(move_wait),
-    }
-}
-
-/// Describes the replicas that a group is adding or removing.
-pub(super) fn move_wait(group: &GroupRecord) -> Wait {
-    let moving = group.replicas.iter().filter(|replica| !is_settled(replica));
-    let moving =
-        Vec::from_iter(moving.map(|replica| format!("{:?} on store {}", replica.state(), replica.store)));
-    Wait::Pending(format!("the group {:?} is changing its replicas ({})", group.name, moving.join(", ")))
-}
 
 impl Store {
     /// Waits until the registry's replica is open.
@@ -82,7 +36,8 @@ impl Store {
         Ok(managed)
     }
 
-    /// Polls the registry until `check` returns a value, the wait times out, or the store fails.
+    /// Polls the registry until `check` returns a value, the wait times out, or the store fails. A new reason restarts the
+    /// timeout, which is the builder's `management_timeout`, or that of a request's retries if the wait is blocked.
     pub(super) async fn until<T>(
         &self,
         managed: &Managed,

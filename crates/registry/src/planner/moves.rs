@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::super::move_record::MovePriority;
 use super::super::records::{GroupRecord, ReplicaState};
 use super::{MOVES_MAX, Planner};
 
@@ -128,7 +129,7 @@ impl Planner<'_> {
         let accepts = |store: &u64| self.stays_up(*store) && registry.sites.accepts(*store);
         let mut targets: Vec<u64> = self.load.keys().copied().filter(accepts).collect();
         if let Some((group, from, to)) = self.move_by_weight(&weights, &targets) {
-            return self.relocate(group, from, to);
+            return self.relocate(group, from, to, MovePriority::Balance);
         }
         targets.sort_by_key(|store| self.load[store]);
         let mut fixed: BTreeSet<u64> = weights.into_keys().collect();
@@ -139,7 +140,7 @@ impl Planner<'_> {
                     .and_then(|(group, from)| registry.groups.get(&group).map(|group| (group, from)))
             {
                 fixed.insert(group.group);
-                self.relocate(group, from, to);
+                self.relocate(group, from, to, MovePriority::Balance);
             }
             // Stop once this store has received a move. The emptiest eligible store is filled before the next
             // one, so that no replica moves twice.
@@ -156,11 +157,14 @@ impl Planner<'_> {
             return None;
         }
         let load = |store: &u64| self.load.get(store).copied().unwrap_or(0);
-        let candidates = self.registry.groups.sorts().filter_map(|(first, alike)| {
-            let from = self.sources(first, to).max_by_key(load).filter(|from| load(from) >= threshold)?;
-            Some((alike.each().find(|group| !fixed.contains(&group.group))?.group, from))
+        let candidates = self.registry.groups.sorts().flat_map(|(first, alike)| {
+            self.sources(first, to).filter(|from| load(from) >= threshold).filter_map(move |from| {
+                let may_move =
+                    |it: &&GroupRecord| !fixed.contains(&it.group) && !it.would_undo_request(from, to);
+                Some((alike.each().find(may_move)?.group, from))
+            })
         });
-        candidates.min_by_key(|(group, from)| (Reverse(load(from)), *group))
+        candidates.min_by_key(|(group, from)| (Reverse(load(from)), *group, Reverse(*from)))
     }
 }
 
@@ -188,7 +192,7 @@ impl<'a> Planner<'a> {
         let mut widest = 0;
         for (group, weight) in heavy() {
             for &to in targets {
-                for from in self.sources(group, to) {
+                for from in self.sources(group, to).filter(|from| !group.would_undo_request(*from, to)) {
                     let gap = total(from).saturating_sub(total(to));
                     if gap > widest && gap / 2 >= weight.max(1) && gap > total(from) / WEIGHT_GAP_DIVISOR {
                         (best, widest) = (Some((group, from, to)), gap);

@@ -5,6 +5,7 @@ use super::super::commands::{MetaCommand, MetaReply};
 use super::super::records::{GroupKind, Retirement, StoreRecord, VOTERS_MAX};
 use super::*;
 
+mod moves;
 mod zones;
 
 fn store(id: u64) -> StoreRecord {
@@ -89,8 +90,7 @@ impl World {
                     store,
                     number,
                     step: step as i32,
-                    version: 0,
-                    replaces: 0,
+                    ..MoveReplica::default()
                 };
                 news.push(Change::MoveReplica(change));
             }
@@ -492,18 +492,8 @@ fn a_manual_move_replaces_the_named_replica() {
     let mut world = World::new(4);
     let kv = world.create("kv", 3);
     assert_eq!(world.on(kv), [1, 2, 3]);
-    let place = |world: &World, store, replaces| {
-        let record = &world.registry.groups[&kv];
-        let (number, version) = (record.next_number, record.version);
-        Change::MoveReplica(MoveReplica {
-            group: kv,
-            store,
-            number,
-            step: Step::Place as i32,
-            version,
-            replaces,
-        })
-    };
+    let place =
+        |world: &World, to, from| Change::MoveReplica(world.registry.groups[&kv].request_move(from, to).0);
     assert!(world.change(place(&world, 4, 4)).error.contains("no voter on store"));
     assert!(world.change(place(&world, 4, 1)).is_done());
     world.settle();

@@ -22,6 +22,8 @@ impl Planner<'_> {
         for replica in &meta.replicas {
             if self.is_due_for_removal(meta, replica) {
                 self.step(meta, replica.store, replica.number, Step::Remove);
+            } else if self.is_due_for_parking(meta, replica) {
+                self.step(meta, replica.store, replica.number, Step::Demote);
             }
         }
     }
@@ -32,9 +34,26 @@ impl Planner<'_> {
             return false;
         }
         let (registry, store) = (self.registry, replica.store);
-        let is_kicked = registry.stores.get(&store).is_none_or(|it| it.state() == StoreState::Kicked);
-        let is_gone = is_kicked && !self.observed.alive.contains(&store);
-        meta.voters().any(|voter| self.is_on_member(voter)) && (registry.replicas_on(store) == 0 || is_gone)
+        let is_unused =
+            registry.replicas_on(store) == 0 && !(self.observed.alive.contains(&store) && self.is_held(meta));
+        let is_parked = registry.parks(store) && !is(replica, &[ReplicaState::Joining]);
+        meta.voters().any(|voter| self.is_on_member(voter))
+            && (is_unused || (self.is_gone(store) && !is_parked))
+    }
+
+    /// Returns whether the replica is to lose its vote, but to stay as a learner. Its store is kicked and down, and may return.
+    /// It then needs the registry to hand over its replicas, of which one may be the only copy.
+    fn is_due_for_parking(&self, meta: &GroupRecord, replica: &ReplicaRecord) -> bool {
+        is(replica, &[ReplicaState::Voter])
+            && self.is_gone(replica.store)
+            && self.registry.parks(replica.store)
+            && meta.voters().any(|voter| self.is_on_member(voter))
+    }
+
+    /// Returns whether the store is kicked and down.
+    fn is_gone(&self, store: u64) -> bool {
+        let is_kicked = self.registry.stores.get(&store).is_none_or(|it| it.state() == StoreState::Kicked);
+        is_kicked && !self.observed.alive.contains(&store)
     }
 
     /// Plans the promotion of a learner, and the demotion of the voter that it replaces.
@@ -48,7 +67,9 @@ impl Planner<'_> {
             return;
         }
         self.step(meta, learner.store, learner.number, Step::Promote);
-        if let Some(voter) = replaced.filter(|voter| !self.is_due_for_removal(meta, voter)) {
+        let loses_vote =
+            |it: &ReplicaRecord| self.is_due_for_removal(meta, it) || self.is_due_for_parking(meta, it);
+        if let Some(voter) = replaced.filter(|voter| !loses_vote(voter)) {
             self.step(meta, voter.store, voter.number, Step::Demote);
         }
     }

@@ -62,7 +62,10 @@ pub(crate) async fn run(arguments: &GrowArguments) -> anyhow::Result<bool> {
 
     let calm = load.watch(length / 4).await;
     println!("between: {calm}");
-    scene.watched.kick_store(KickStoreRequest { store: cluster.stores[0].name.clone() }).await?;
+    scene
+        .watched
+        .kick_store(KickStoreRequest { store: cluster.stores[0].name.clone(), detach: true })
+        .await?;
     let kicked = scene.measure("the first store is kicked", &mut load, per_second, timeout, STORES).await?;
     verdict.at_most("p99 while it is kicked / before", ratio(&kicked, &before), P99_RATIO_MAX);
     verdict.at_least("live voters of each group", scene.least as f64, STORES as f64);
@@ -153,7 +156,7 @@ impl Observer {
     }
 
     async fn moves(&mut self) -> anyhow::Result<Vec<Move>> {
-        Ok(self.watched.list_moves(ListMovesRequest { store: 0 }).await?.into_inner().moves)
+        Ok(self.watched.list_moves(ListMovesRequest::default()).await?.into_inner().moves)
     }
 
     /// The total peer traffic so far of the stores that stay in the cluster, in bytes.

@@ -96,7 +96,9 @@ async fn anonymous_calls_do_not_displace_other_records(cluster: &Cluster, admin:
     let viewer = admin.login(&["operator", "add", "eve", "--role=viewer"]);
     let channel = cluster.channel(0).await;
     let kick = async || {
-        AdminClient::new(channel.clone()).kick_store(KickStoreRequest { store: "noise".into() }).await
+        AdminClient::new(channel.clone())
+            .kick_store(KickStoreRequest { store: "noise".into(), detach: false })
+            .await
     };
     // Send more rejected calls than a store records in a minute.
     for refused in join_all((0..150).map(|_| kick())).await {
