@@ -1770,7 +1770,11 @@ pub struct ListStoresResponse {
     pub stores: ::prost::alloc::vec::Vec<StoreSummary>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaveRequest {}
+pub struct LeaveRequest {
+    /// Return once the removal has started. The store must keep running until it is gone. Since 0.5.0.
+    #[prost(bool, tag = "200")]
+    pub detach: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveResponse {
     /// The id of the leaving store, which is this store.
@@ -1785,6 +1789,9 @@ pub struct KickStoreRequest {
     /// Its name, its peer address or a unique prefix of its id.
     #[prost(string, tag = "1")]
     pub store: ::prost::alloc::string::String,
+    /// As in `LeaveRequest`.
+    #[prost(bool, tag = "200")]
+    pub detach: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KickStoreResponse {
@@ -1794,7 +1801,7 @@ pub struct KickStoreResponse {
     /// The store's name; empty if it was only announced and has never joined.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// The store was already removed, so there is nothing to wait for.
+    /// The removal is complete. Only a detached call, or a store before 0.5.0, returns without that.
     #[prost(bool, tag = "3")]
     pub gone: bool,
 }
@@ -1803,6 +1810,9 @@ pub struct ListMovesRequest {
     /// Lists only the moves to, from or on the store with this id; 0 lists all.
     #[prost(fixed64, tag = "1")]
     pub store: u64,
+    /// If that store is being removed: the longest wait for the end of its removal. Since 0.5.0.
+    #[prost(uint64, tag = "200")]
+    pub wait_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListMovesResponse {
@@ -1816,6 +1826,9 @@ pub struct ListMovesResponse {
     /// If the request named a store: whether it belongs to the cluster.
     #[prost(bool, tag = "3")]
     pub known: bool,
+    /// If that store is being removed: what the removal waits for. Since 0.5.0.
+    #[prost(string, tag = "200")]
+    pub pending: ::prost::alloc::string::String,
 }
 /// A replica that is being added or removed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1835,6 +1848,10 @@ pub struct Move {
     /// The phase of the addition or removal.
     #[prost(enumeration = "MemberPhase", tag = "5")]
     pub phase: i32,
+    /// The priority of the move that the replica belongs to: `requested`, `repair`, `removal`, `drain`,
+    /// `zone` or `balance`. Empty if there is none, or the cluster version is below 0.5.
+    #[prost(string, tag = "200")]
+    pub priority: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Keyspace {
@@ -3393,9 +3410,10 @@ pub mod admin_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/ListStores").await
         }
-        /// Starts removing this store from its cluster: its leaderships and replicas move to other stores,
-        /// then it is removed permanently and exits. Returns once the request is recorded; ListStores and
-        /// ListMoves show the progress. FAILED_PRECONDITION if no other store would remain.
+        /// Removes this store from its cluster: its leaderships and replicas move to other stores, then it
+        /// is removed permanently and exits. Returns once no group counts on it, or UNAVAILABLE with what
+        /// is pending; the removal then continues. FAILED_PRECONDITION if no other store would remain, or
+        /// a group would lose its quorum.
         pub async fn leave(
             &mut self,
             request: impl tonic::IntoRequest<super::LeaveRequest>,
@@ -3698,9 +3716,10 @@ pub mod admin_server {
             tonic::Response<super::ListStoresResponse>,
             tonic::Status,
         >;
-        /// Starts removing this store from its cluster: its leaderships and replicas move to other stores,
-        /// then it is removed permanently and exits. Returns once the request is recorded; ListStores and
-        /// ListMoves show the progress. FAILED_PRECONDITION if no other store would remain.
+        /// Removes this store from its cluster: its leaderships and replicas move to other stores, then it
+        /// is removed permanently and exits. Returns once no group counts on it, or UNAVAILABLE with what
+        /// is pending; the removal then continues. FAILED_PRECONDITION if no other store would remain, or
+        /// a group would lose its quorum.
         async fn leave(
             &self,
             request: tonic::Request<super::LeaveRequest>,
@@ -6766,6 +6785,9 @@ pub struct MoveRequest {
     /// total, preferring those in the target's zone.
     #[prost(string, tag = "3")]
     pub from: ::prost::alloc::string::String,
+    /// Return once the move has started. Since 0.5.0.
+    #[prost(bool, tag = "200")]
+    pub detach: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveResponse {
@@ -6775,6 +6797,9 @@ pub struct MoveResponse {
     /// The store that loses its replica.
     #[prost(fixed64, tag = "2")]
     pub from: u64,
+    /// The move is complete. Only a detached call, or a store before 0.5.0, returns without that.
+    #[prost(bool, tag = "200")]
+    pub done: bool,
 }
 /// The definition of a keyspace: everything about it except its contents. Backups store it, and restores create the keyspace from it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6814,6 +6839,9 @@ pub struct UpdateKeyspaceRequest {
     pub add_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "4")]
     pub remove_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Return once the registry has the settings, the limits and the replica count. Since 0.5.0.
+    #[prost(bool, tag = "200")]
+    pub detach: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateManyRequest {
@@ -7062,7 +7090,8 @@ pub mod keyspaces_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/CreateKeyspace").await
         }
         /// Changes parts of a keyspace's definition, durably and on every store. The whole change is
-        /// validated first, and replicas move in the background. Idempotent: repeat a call that times out,
+        /// validated first. Returns once the stores have it, and the replicas and the leader are where it
+        /// puts them, or UNAVAILABLE with what is pending. Idempotent: repeat a call that times out,
         /// because it may have made a part of the change. NOT_FOUND if there is no keyspace of that name;
         /// INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs a version
         /// without a requested feature, or if the keyspace is to be closed and there is no admin. Since 0.2.0.
@@ -7192,10 +7221,9 @@ pub mod keyspaces_client {
                 .insert(GrpcMethod::new("pontoon.v1.Keyspaces", "DescribeMany"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Moves a keyspace's replica to another store. Returns once the move is recorded. The move
-        /// continues in the background: the new replica catches up before the old one is removed.
-        /// Idempotent. FAILED_PRECONDITION if the target store accepts no replicas, or a store runs a
-        /// version without this feature.
+        /// Moves a keyspace's replica to another store, where the balancer leaves it. Returns once the old
+        /// replica is removed, or UNAVAILABLE with what is pending; repeat the call with `from` then.
+        /// FAILED_PRECONDITION if the target store accepts no replicas; ABORTED if the move was cancelled.
         pub async fn r#move(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveRequest>,
@@ -7282,7 +7310,8 @@ pub mod keyspaces_server {
             tonic::Status,
         >;
         /// Changes parts of a keyspace's definition, durably and on every store. The whole change is
-        /// validated first, and replicas move in the background. Idempotent: repeat a call that times out,
+        /// validated first. Returns once the stores have it, and the replicas and the leader are where it
+        /// puts them, or UNAVAILABLE with what is pending. Idempotent: repeat a call that times out,
         /// because it may have made a part of the change. NOT_FOUND if there is no keyspace of that name;
         /// INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs a version
         /// without a requested feature, or if the keyspace is to be closed and there is no admin. Since 0.2.0.
@@ -7365,10 +7394,9 @@ pub mod keyspaces_server {
             tonic::Response<Self::DescribeManyStream>,
             tonic::Status,
         >;
-        /// Moves a keyspace's replica to another store. Returns once the move is recorded. The move
-        /// continues in the background: the new replica catches up before the old one is removed.
-        /// Idempotent. FAILED_PRECONDITION if the target store accepts no replicas, or a store runs a
-        /// version without this feature.
+        /// Moves a keyspace's replica to another store, where the balancer leaves it. Returns once the old
+        /// replica is removed, or UNAVAILABLE with what is pending; repeat the call with `from` then.
+        /// FAILED_PRECONDITION if the target store accepts no replicas; ABORTED if the move was cancelled.
         async fn r#move(
             &self,
             request: tonic::Request<super::MoveRequest>,
@@ -8773,8 +8801,8 @@ pub mod store_maintenance_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.StoreMaintenance/ReleasePermit").await
         }
-        /// Raises the cluster version to the stores' release, after which the upgrade cannot be rolled back. FAILED_PRECONDITION while a
-        /// store is down or runs an earlier release.
+        /// Raises the cluster version to the stores' release, after which the upgrade cannot be rolled back. Returns once the running
+        /// stores have it. FAILED_PRECONDITION while a store is down or runs an earlier release.
         pub async fn finalize_upgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::FinalizeUpgradeRequest>,
@@ -8818,8 +8846,8 @@ pub mod store_maintenance_server {
             tonic::Response<super::ReleasePermitResponse>,
             tonic::Status,
         >;
-        /// Raises the cluster version to the stores' release, after which the upgrade cannot be rolled back. FAILED_PRECONDITION while a
-        /// store is down or runs an earlier release.
+        /// Raises the cluster version to the stores' release, after which the upgrade cannot be rolled back. Returns once the running
+        /// stores have it. FAILED_PRECONDITION while a store is down or runs an earlier release.
         async fn finalize_upgrade(
             &self,
             request: tonic::Request<super::FinalizeUpgradeRequest>,
@@ -8995,6 +9023,9 @@ pub struct DrainStoreRequest {
     /// End the drain, so that the store gets replicas and leaders again.
     #[prost(bool, tag = "2")]
     pub undo: bool,
+    /// Return once the drain has started; `CheckStop` shows its progress. Since 0.5.0.
+    #[prost(bool, tag = "200")]
+    pub detach: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainStoreResponse {
@@ -9028,7 +9059,7 @@ pub struct CheckStopResponse {
     /// The store's replicas, not counting the registry's.
     #[prost(uint64, tag = "4")]
     pub replicas: u64,
-    /// The number of those replicas that are moving, or that a drain can still move.
+    /// The number of those replicas that are moving, or that a drain can still move once the other stores are up.
     #[prost(uint64, tag = "5")]
     pub movable_replicas: u64,
     /// The groups that the store leads.
@@ -9146,7 +9177,8 @@ pub mod placement_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Placement/SetKeyspace").await
         }
-        /// Starts or ends moving replicas and leaders off a store. The store stays a member.
+        /// Moves replicas and leaders off a store, which stays a member, or ends that. Returns once all that can move has moved, or
+        /// UNAVAILABLE with what is pending; the drain then continues.
         pub async fn drain_store(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainStoreRequest>,
@@ -9191,7 +9223,8 @@ pub mod placement_server {
             tonic::Response<super::SetKeyspaceResponse>,
             tonic::Status,
         >;
-        /// Starts or ends moving replicas and leaders off a store. The store stays a member.
+        /// Moves replicas and leaders off a store, which stays a member, or ends that. Returns once all that can move has moved, or
+        /// UNAVAILABLE with what is pending; the drain then continues.
         async fn drain_store(
             &self,
             request: tonic::Request<super::DrainStoreRequest>,
@@ -9563,6 +9596,9 @@ pub struct ApplyRecoveryRequest {
     /// The reason for the recovery, which `Admin.ListRecoveries` shows; at most 1024 bytes.
     #[prost(string, tag = "3")]
     pub note: ::prost::alloc::string::String,
+    /// Return once the recovery has started; `GetRecovery` shows its progress. Since 0.5.0.
+    #[prost(bool, tag = "200")]
+    pub detach: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApplyRecoveryResponse {}
@@ -10166,8 +10202,8 @@ pub mod quorum_recovery_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.QuorumRecovery/PlanRecovery").await
         }
-        /// Starts the recovery that a plan describes. The cluster rejects the lost stores from then on, and completes the
-        /// recovery by itself. Repeating the call has no effect.
+        /// Carries out the recovery that a plan describes. The cluster rejects the lost stores from then on. Returns once the
+        /// recovery has finished, or UNAVAILABLE; it then continues, and repeating the call waits again.
         pub async fn apply_recovery(
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyRecoveryRequest>,
@@ -10211,8 +10247,8 @@ pub mod quorum_recovery_server {
             tonic::Response<super::PlanRecoveryResponse>,
             tonic::Status,
         >;
-        /// Starts the recovery that a plan describes. The cluster rejects the lost stores from then on, and completes the
-        /// recovery by itself. Repeating the call has no effect.
+        /// Carries out the recovery that a plan describes. The cluster rejects the lost stores from then on. Returns once the
+        /// recovery has finished, or UNAVAILABLE; it then continues, and repeating the call waits again.
         async fn apply_recovery(
             &self,
             request: tonic::Request<super::ApplyRecoveryRequest>,
