@@ -6,6 +6,7 @@ mod batcher;
 mod blocking;
 mod bootstrap;
 mod builder;
+mod bulk;
 mod clients;
 mod compare;
 mod compat;

@@ -1,5 +1,6 @@
 //! The flow-control classes of a managed group's commands.
 
+use futures_util::future::try_join_all;
 use pontoon_node::{Class, with_class};
 
 use crate::managed::{found, in_time};
@@ -18,5 +19,19 @@ async fn a_command_keeps_its_class_on_the_way_to_a_replica() {
     with_class(Class::Elastic, remote.propose("bulk")).await.unwrap();
     remote.propose("regular").await.unwrap();
     assert_eq!(regular(), before + 1);
+    shutdown(stores).await;
+}
+
+#[tokio::test]
+async fn a_regular_command_overtakes_a_bulk_load() {
+    let setup = Setup::new(1);
+    let stores = found(&setup, &[1]).await;
+    let (group, row) = (in_time(stores[0].create_group("a", 1)).await.unwrap(), vec![0; 100 << 10]);
+    group.propose("").await.unwrap();
+    // All rows are submitted first. A reply is the number of bytes that the group has applied.
+    let load = with_class(Class::Elastic, try_join_all((0..30).map(|_| group.propose(&row))));
+    let (_, reply) = in_time(futures_util::future::try_join(load, group.propose(""))).await.unwrap();
+    let bytes_ahead: usize = str::from_utf8(&reply).unwrap().parse().unwrap();
+    assert!(bytes_ahead <= 512 << 10, "{bytes_ahead}");
     shutdown(stores).await;
 }

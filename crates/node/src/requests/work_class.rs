@@ -12,7 +12,8 @@ tokio::task_local! {
 /// inherit the class.
 ///
 /// Give bulk work [`Class::Elastic`]. Its commands then wait outside the log until every live replica keeps up, so regular
-/// commands overtake them. They also have a smaller memory budget of their own. `examples/classes.rs` shows the effect.
+/// commands overtake them. A managed store also has at most 512 KiB or 128 of them in flight for each group.
+/// `examples/classes.rs` shows the effect.
 pub async fn with_class<F: Future>(class: Class, work: F) -> F::Output {
     CLASS.scope(class, work).await
 }

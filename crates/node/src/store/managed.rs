@@ -18,6 +18,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::bulk::BulkWindow;
 use super::clients::Clients;
 use super::entry::{expiring_entry, version_entry};
 use super::error::ClusterError;
@@ -44,6 +45,7 @@ pub(super) struct Reader {
     pub(super) supported: u32,
     /// A session keeps the replies of a whole batch, so batches have client ids of their own, of which they need few.
     pub(super) batch_clients: Clients,
+    pub(super) bulk: BulkWindow,
     /// The number of times that the state was discarded.
     pub(super) discards: Arc<AtomicU64>,
 }
@@ -264,8 +266,11 @@ impl Managed {
                     }
                     entry = expiring_entry(&entry, LogIndex(since));
                 }
-                let class = if request.is_elastic { Class::Elastic } else { Class::Regular };
-                Ok(self.node.propose_as(group, class, entry).await?)
+                if !request.is_elastic {
+                    return Ok(self.node.propose_as(group, Class::Regular, entry).await?);
+                }
+                let _window = reader.bulk.enter(entry.len(), self.node.config().propose_timeout).await?;
+                Ok(self.node.propose_as(group, Class::Elastic, entry).await?)
             }
             Call::Query(query) => self.query(group, query, request.is_stale).await,
             Call::Inspect(()) => {

@@ -12,6 +12,7 @@ use pontoon_storage::{Batch, GroupWrite};
 
 use super::Store;
 use super::blocking::blocking;
+use super::bulk::BulkWindow;
 use super::clients::Clients;
 use super::managed::{Managed, Reader};
 use super::members::IDLE_INTERVAL;
@@ -131,6 +132,7 @@ impl Replicas {
             summary: machine.summary(),
             supported: state_type.version,
             batch_clients: Clients::default(),
+            bulk: BulkWindow::default(),
             discards: Arc::clone(&machine.discards),
         };
         Ok((Box::new(machine), reader))
