@@ -437,6 +437,9 @@ impl AdminService {
                 unwell.insert(keyspace.group());
             }
         }
+        unwell.extend(
+            self.directory.logs().iter().filter(|log| self.is_log_unwell(log)).map(|log| log.group()),
+        );
         // Ignore deleted groups, including soft-deleted ones.
         unwell.retain(|group| registry.group(*group).is_some_and(|group| group.retired.is_none()));
         let total = unwell.len() as u64;
@@ -475,6 +478,8 @@ impl AdminService {
         };
         if let Some(keyspace) = self.directory.keyspace(group) {
             self.describe_keyspace_of(&keyspace, &mut replica);
+        } else if let Some(log) = self.directory.log(group) {
+            self.describe_log_of(&log, &mut replica);
         }
         replica
     }

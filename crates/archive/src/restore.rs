@@ -553,14 +553,12 @@ pub(crate) async fn restore_group(
             return Ok(reached);
         }
         return Ok(match Box::pin(log::LogCopy::load(session, &wanted.definition, file.path())).await? {
-            Some(copy) => {
+            log::Loaded::Copy(copy) => {
                 copy.open(attempt.bump.bump_revision).await?;
                 Reached { is_recorded: true, ..reached }
             }
-            None if log::was_loaded_from(session, name, file.path()).await? => {
-                reached.after(Outcome::LoadedEarlier)
-            }
-            None => reached.after(Outcome::Equal),
+            log::Loaded::Earlier => reached.after(Outcome::LoadedEarlier),
+            log::Loaded::Equal => reached.after(Outcome::Equal),
         });
     }
     // The saved audit log is restored under another name, and has no clients.

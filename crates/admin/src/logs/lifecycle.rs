@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
 use pontoon_gateway::Caller;
 use pontoon_kv::internal::Ownership;
 use pontoon_kv::internal::log::{TrimOutcome, TrimReply, load_command};
@@ -66,6 +67,25 @@ impl AdminService {
         log.ownership(|| self.registry().restore_source(log.group().0).is_some())
     }
 
+    /// Whether `status` reports a log: it is nearly full, or its restore is unfinished.
+    pub(crate) fn is_log_unwell(&self, log: &LogState) -> bool {
+        is_nearly_full(log.used_bytes(), self.log_quota(log).unwrap_or(0))
+            || self.log_ownership(log).is_incoming()
+    }
+
+    /// Adds a log's size, quota and ownership state to the health report of its replica.
+    pub(crate) fn describe_log_of(&self, log: &LogState, replica: &mut api::ReplicaHealth) {
+        let (ownership, control) = (self.log_ownership(log), log.control().borrow().clone());
+        let (pieces, given_up) = control.loading().unwrap_or_default();
+        (replica.size_bytes, replica.quota_bytes) = (log.used_bytes(), self.log_quota(log).unwrap_or(0));
+        replica.alarms.extend(control.fence().map(|_| FENCED_ALARM.to_owned()));
+        replica.restore = ownership.is_incoming().then(|| api::UnfinishedRestore {
+            pieces,
+            given_up,
+            ..Default::default()
+        });
+    }
+
     /// Waits until the local replica has everything that was acknowledged before the call, and fails unless the log serves.
     pub(super) async fn check_log_readable(&self, log: &LogState) -> Result<(), Status> {
         self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
@@ -125,6 +145,9 @@ impl AdminService {
         let (control, last) = (log.control().borrow().clone(), log.last().borrow().0);
         let (requests, given_up) = control.loading().unzip();
         let (id, source, given_up) = (log.group().0, control.source(), given_up == Some(true));
+        // The registry stops naming the copy of an opened log once the whole restore has finished.
+        let recorded = self.registry().restore_source(id).filter(|_| source != 0 && requests.is_none());
+        let source = recorded.unwrap_or(source);
         Ok(Response::new(api::LoadLogResponse { id, source, requests, given_up, last }))
     }
 

@@ -37,6 +37,16 @@ pub(crate) struct LogCopy<'a> {
     request: LoadLogRequest,
 }
 
+/// The result of [`LogCopy::load`].
+pub(crate) enum Loaded<'a> {
+    /// The copy is complete, and waits to be opened.
+    Copy(LogCopy<'a>),
+    /// An interrupted run has loaded and opened the log.
+    Earlier,
+    /// The log has the saved entries already.
+    Equal,
+}
+
 /// Returns the state of the log `name`, or `None` if there is no such log.
 async fn look(session: &Session, name: &str) -> anyhow::Result<Option<LoadLogResponse>> {
     let request = LoadLogRequest { name: name.to_owned(), ..LoadLogRequest::default() };
@@ -45,12 +55,6 @@ async fn look(session: &Session, name: &str) -> anyhow::Result<Option<LoadLogRes
         found => Ok(found?.map(Some)),
     };
     session.call(Retry::Idempotent, look).await
-}
-
-/// Whether the registry records the file at `path` as the source of the log `name`.
-pub(super) async fn was_loaded_from(session: &Session, name: &str, path: &Path) -> anyhow::Result<bool> {
-    let source = SavedLog::read(path)?.source()?;
-    Ok(look(session, name).await?.is_some_and(|found| found.source == source))
 }
 
 /// Records the source of the log `name`, or of the next one with that name; 0 removes the record.
@@ -127,13 +131,12 @@ impl<'a> LogCopy<'a> {
         Ok(look(session, name).await?.and_then(|found| Self::new(session, name, &found)))
     }
 
-    /// Loads the file at `path` completely into the log that `definition` names. Returns `None` if that log has the data
-    /// already, and serves.
+    /// Loads the file at `path` completely into the log that `definition` names.
     pub(crate) async fn load(
         session: &'a Session,
         definition: &NewKeyspace,
         path: &Path,
-    ) -> anyhow::Result<Option<Self>> {
+    ) -> anyhow::Result<Loaded<'a>> {
         let (name, saved) = (&definition.name, SavedLog::read(path)?);
         let (source, found) = (saved.source()?, look(session, name).await?);
         let id = match found.map(|found| (found, Self::new(session, name, &found))) {
@@ -143,12 +146,12 @@ impl<'a> LogCopy<'a> {
                 other.discard(found.given_up).await?;
                 create(session, definition, source).await?
             }
-            Some((found, None)) if found.source == source => return Ok(None),
+            Some((found, None)) if found.source == source => return Ok(Loaded::Earlier),
             Some((found, None)) if found.source == 0 && found.last == 0 => {
                 announce(session, name, source).await?;
                 found.id
             }
-            Some(_) => return check_same(session, name, &saved).await.map(|()| None),
+            Some(_) => return check_same(session, name, &saved).await.map(|()| Loaded::Equal),
         };
         let settings = NewKeyspace { limits: None, ..definition.clone() };
         Definer(&session.connect().await?).extend(&settings, &NewKeyspace::default()).await?;
@@ -163,7 +166,7 @@ impl<'a> LogCopy<'a> {
             }
             copy.request.requests += 1;
         }
-        Ok(Some(copy))
+        Ok(Loaded::Copy(copy))
     }
 
     async fn send(&self, step: Step) -> anyhow::Result<LoadLogResponse> {
@@ -219,8 +222,8 @@ pub async fn clone_log(session: &Session, name: &str, new_name: &str) -> Result<
         let (file, original) = session.with_failover(save).await?;
         let definition = NewKeyspace { name: new_name.to_owned(), ..original };
         match LogCopy::load(session, &definition, file.path()).await? {
-            Some(copy) => copy.open(0).await,
-            None => Ok(()),
+            Loaded::Copy(copy) => copy.open(0).await,
+            Loaded::Earlier | Loaded::Equal => Ok(()),
         }
     };
     Ok(Box::pin(clone).await?)

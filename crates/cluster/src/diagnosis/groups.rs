@@ -1,6 +1,6 @@
 //! Problems of individual keyspaces and other groups that do have a leader.
 
-use pontoon_proto::v1::{GroupHealth, MemberStatus, ReplicaHealth};
+use pontoon_proto::v1::{GroupHealth, GroupKind, MemberStatus, ReplicaHealth};
 
 use super::facts::{Facts, counted, size, time, titled};
 use super::kind::ProblemKind;
@@ -89,13 +89,23 @@ pub(super) fn nearly_full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem>
     let name = &group.group;
     let percent = u128::from(replica.size_bytes) * 100 / u128::from(replica.quota_bytes);
     let what = format!(
-        "the keyspace {name} is nearly full: it uses {percent} % of its quota of {}",
+        "{} is nearly full: it uses {percent} % of its quota of {}",
+        titled(group),
         size(replica.quota_bytes)
     );
-    let next = format!(
-        "delete what is not needed in {name} and compact it, or raise its quota: `pontoon keyspace set {name} --storage SIZE`"
-    );
-    let evidence = format!("it has {}, including old revisions", size(replica.size_bytes));
+    let (next, including) = match group.kind() {
+        GroupKind::Log => (
+            format!("trim {name}, or raise its quota: `pontoon log set {name} --storage SIZE`"),
+            "its snapshot",
+        ),
+        _ => (
+            format!(
+                "delete what is not needed in {name} and compact it, or raise its quota: `pontoon keyspace set {name} --storage SIZE`"
+            ),
+            "old revisions",
+        ),
+    };
+    let evidence = format!("it has {}, including {including}", size(replica.size_bytes));
     Some(
         Problem::new(ProblemKind::KeyspaceNearlyFull.name(), Severity::Risk, what, next)
             .because([evidence])
@@ -228,13 +238,16 @@ pub(super) fn not_promoted(facts: &Facts<'_>, group: &GroupHealth) -> Option<Pro
 pub(super) fn restored(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let restore = representative(group)?.restore.as_ref()?;
     let name = &group.group;
-    let what =
-        format!("the keyspace {name} is being restored, and serves no requests until that is finished");
+    let what = format!("{} is being restored, and serves no requests until that is finished", titled(group));
     let evidence = match restore.given_up {
         true => "the restore was aborted".to_owned(),
         false => format!("{} have been loaded", counted(restore.pieces, "piece")),
     };
     let next = match restore.follows {
+        _ if group.kind() == GroupKind::Log => {
+            "wait while the number grows; if it has stopped, run the `pontoon restore`, `pontoon log clone` or `pontoon standby \
+             promote` that began it again"
+        }
         true => "finish it with `pontoon keyspace move` or `pontoon keyspace import`, whichever began it",
         false => {
             "wait while the number grows; if it has stopped, run `pontoon keyspace restore` again, or the `pontoon keyspace clone`, \

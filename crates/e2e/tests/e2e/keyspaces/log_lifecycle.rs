@@ -177,6 +177,8 @@ async fn a_log_stays_within_its_quota_and_an_older_one_above_it_keeps_working() 
     assert_eq!(cli.done(&["log", "describe", "events"])["limits"]["storage_bytes"], 12 << 20);
     let results = join_all((21..29).map(|id| log.append(id, None, data.clone()))).await;
     assert_eq!(results.iter().filter(|result| is_full(result)).count(), 3, "{results:?}");
+    let (_, status, _) = cli.try_run(&["status"]);
+    assert!(status.contains("the log events is nearly full"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
