@@ -8,10 +8,11 @@ use pontoon_proto::v1::placement_client::PlacementClient;
 
 use super::removal::{destroy, holder};
 
-/// Two stores have one replica each of two keyspaces. After the move, the balancer evens that out again.
+/// Two stores have one replica each of two keyspaces. The move leaves them uneven, and the leader zone of the other keyspace
+/// leaves the balancer only the moved one.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_balancer_does_not_take_a_moved_replica_back() {
-    let cluster = Cluster::start(2, &[]);
+    let cluster = Cluster::new(2, &[]).in_separate_zones().started();
     cluster.run_until(0, &["upgrade", "finalize"], |it| it.is_some());
     for name in ["a", "b"] {
         cluster.cli(0).json(&["keyspace", "create", name, "--replicas=1"]);
@@ -19,7 +20,12 @@ async fn the_balancer_does_not_take_a_moved_replica_back() {
     let (from, to) = (holder(&cluster, "a"), holder(&cluster, "b"));
     assert_ne!(from, to);
     let target = cluster.stores[to].name.clone();
+    let stores = cluster.cli(0).json(&["store", "list"]);
+    let store = stores["stores"].as_array().expect("a list").iter().find(|it| it["name"] == *target);
+    let zone = store.and_then(|it| it["zone"].as_str()).expect("a zone");
+    cluster.cli(0).json(&["keyspace", "set", "b", "--leader-zone", zone]);
     cluster.cli(from).json(&["keyspace", "move", "a", "--to", &target]);
+    cluster.cli(0).json(&["keyspace", "set", "b", "--leader-zone", "none"]);
     let replicas =
         |name| cluster.cli(0).json(&["keyspace", "describe", name])["replicas"].as_array().map(Vec::len);
     until("the other keyspace has moved", || replicas("b") == Some(1) && holder(&cluster, "b") == from).await;
