@@ -167,17 +167,6 @@ async fn publish_data_store(pass: &mut Pass<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The time up to which the continuous backup has the changes of all stores, in seconds since 1970. Stores report one lag for
-/// all groups that they lead, and a keyspace's leader may have changed, so the slowest store counts.
-fn backed_up_until(health: &HealthResponse) -> Option<i64> {
-    let of_stores = health.reports.iter().map(|report| {
-        let backup = report.backups.first().filter(|backup| backup.trouble.is_empty())?;
-        Some((report.clock_ms.saturating_sub(backup.behind_ms) / 1000) as i64)
-    });
-    // `None` sorts before every time, so the minimum is `None` if any store reports no backup time.
-    of_stores.min().flatten()
-}
-
 /// The observed state of one keyspace.
 struct Observed {
     replicas_missing: u32,
@@ -228,7 +217,7 @@ async fn report(pass: &mut Pass<'_>, keyspaces: &[Described]) -> bool {
         all.push(observe(pass, described, health.as_deref()).await);
     }
     let resource = &mut pass.resource;
-    let time = health.as_deref().and_then(backed_up_until).map(units::time);
+    let time = health.as_ref().and_then(|it| it.restorable_ms).map(|ms| units::time((ms / 1000) as i64));
     if all.iter().all(|it| it.has_quorum) && time > resource.status.provisioned_time {
         resource.status.last_restorable_time = time;
     }
@@ -296,24 +285,4 @@ async fn finalize(pass: &mut Pass<'_>) -> Result<()> {
         pass.service(name).delete().await?;
     }
     pass.set_finalizer(false).await
-}
-
-#[cfg(test)]
-mod tests {
-    use pontoon_client::proto::v1::{FollowingBackup, StoreHealth};
-
-    use super::*;
-
-    #[test]
-    fn the_slowest_store_bounds_the_restorable_time() {
-        let store = |behind_ms, trouble: &str| StoreHealth {
-            clock_ms: 100_000,
-            backups: vec![FollowingBackup { behind_ms, trouble: trouble.into(), ..Default::default() }],
-            ..Default::default()
-        };
-        let until = |reports| backed_up_until(&HealthResponse { reports, ..Default::default() });
-        assert_eq!(until(vec![store(0, ""), store(30_000, "")]), Some(70));
-        assert_eq!(until(vec![store(0, ""), store(0, "access denied")]), None);
-        assert_eq!(until(vec![store(0, ""), StoreHealth::default()]), None);
-    }
 }

@@ -130,7 +130,7 @@ pub struct Etcd {
     pub prefix: Option<String>,
     pub without_users: bool,
     pub cut_over: bool,
-    pub fence: bool,
+    pub fence: Option<bool>,
     pub quiet_for: Option<String>,
 }
 

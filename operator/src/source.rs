@@ -342,7 +342,9 @@ async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
     args.push(format!("--from={}", etcd.endpoints.join(",")));
     args.extend(etcd.prefix.as_ref().map(|prefix| format!("--prefix={prefix}")));
     args.extend(etcd.without_users.then(|| "--without-users".into()));
-    args.extend(etcd.fence.then(|| "--fence".into()));
+    args.extend((etcd.fence == Some(false)).then(|| "--no-fence".into()));
+    // `cutOver: true` is the consent to a cut-over without a fence.
+    args.push("--yes".into());
     if let Some(text) = &etcd.quiet_for {
         args.push(format!("--quiet-for={}s", units::duration("source.etcd.quietFor", text)?.as_secs()));
     }

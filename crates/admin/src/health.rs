@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
-use pontoon_cluster::internal::{KeyRefused, Starts, WorkKind, silent_keyspaces};
+use pontoon_cluster::internal::{HistoryCheck, KeyRefused, Restorable, Starts, WorkKind, silent_keyspaces};
 use pontoon_cluster::{dormant, maintenance, now_ms, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
@@ -25,7 +25,7 @@ use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::ConnectionLimit;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tonic::{Extensions, Status};
 
 use self::merge::merged;
@@ -64,6 +64,7 @@ pub struct HealthFacts {
     starts: Starts,
     metrics: Option<MetricsPage>,
     recent_log: fn() -> String,
+    restorable: Restorable,
     /// Permits for the keyspaces that are being saved. They are here because [`AdminService`] can get no further field.
     pub(crate) saves: Arc<Semaphore>,
 }
@@ -81,6 +82,7 @@ impl HealthFacts {
             starts: Starts::default(),
             metrics: None,
             recent_log: String::new,
+            restorable: Restorable::default(),
             saves: Arc::new(Semaphore::new(SAVES_MAX)),
         }
     }
@@ -184,7 +186,13 @@ impl AdminService {
         let others = registry.stores.values().filter(counts);
         let query = api::HealthRequest { alone: true, ..request.clone() };
         let asked = join_all(others.map(|other| self.ask_health(other, &query)));
-        let (own, answers) = tokio::join!(self.own_health(named, request), asked);
+        let own = async {
+            if request.check_backup {
+                self.check_history().await;
+            }
+            self.own_health(named, request).await
+        };
+        let (own, answers) = tokio::join!(own, asked);
         let (mut reports, mut silent) = (vec![own], Vec::new());
         for answer in answers {
             match answer {
@@ -195,12 +203,21 @@ impl AdminService {
         let name_of = |id: u64| registry.stores.get(&id).map_or("", |store| store.name.as_str());
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         silent.sort_by_key(|other| name_of(other.store));
+        let restorable_ms = self.health.restorable.update(&registry, store, &reports);
         if request.backups_only {
-            return api::HealthResponse { cluster, store, reports, silent, ..Default::default() };
+            return api::HealthResponse {
+                cluster,
+                store,
+                reports,
+                silent,
+                restorable_ms,
+                ..Default::default()
+            };
         }
         let silent_keyspaces = Some(silent_keyspaces(&registry, &mut reports));
         let mut answer = api::HealthResponse { silent_keyspaces, ..merged(&registry, reports, named) };
         (answer.cluster, answer.store, answer.silent) = (cluster, store, silent);
+        answer.restorable_ms = restorable_ms;
         answer.stores = self.cluster_status(&crate::Positions::new()).stores;
         let alive = answer.stores.iter().filter(|store| store.alive).map(|store| store.store).collect();
         answer.replication = Some(registry.replication(&alive));
@@ -216,6 +233,14 @@ impl AdminService {
             answer.upgraded_to = latest.to_string();
         }
         answer
+    }
+
+    /// Lets the continuous backup notice that the bucket was emptied. A bucket that does not respond has not lost anything.
+    async fn check_history(&self) {
+        let (reply, checked) = oneshot::channel();
+        if self.engine.works().details().is_some_and(|HistoryCheck(checks)| checks.try_send(reply).is_ok()) {
+            let _ = tokio::time::timeout(REPORT_TIMEOUT, checked).await;
+        }
     }
 
     async fn ask_health(
@@ -255,6 +280,8 @@ impl AdminService {
             leaders: node.groups_led() as u64,
             backups: self.backups(WorkKind::Archive),
             upload_mark: self.engine.works().details(),
+            backup_coverage: self.engine.works().details(),
+            fence_report: self.engine.works().details().map(|it| self.engine.fence_gate().complete(it)),
             ..Default::default()
         };
         if request.backups_only {
@@ -314,6 +341,8 @@ impl AdminService {
             busiest: busiest.collect(),
             backups: backup.backups,
             upload_mark: backup.upload_mark,
+            backup_coverage: backup.backup_coverage,
+            fence_report: backup.fence_report,
             standby: self.backups(WorkKind::Standby).pop(),
             promotion: self.engine.works().details(),
             fenced_replicas: fenced.len() as u64,

@@ -75,7 +75,8 @@ pub use format::history::{History, current_history, histories};
 pub use format::piece::{Kind, Piece};
 pub use inspect::{BackupListing, CompactionGap, ListedGroup, ListedRange, list_backup, verify_backup};
 pub use migration::{
-    CutOverOptions, EtcdCluster, ExportOptions, ExportReport, ImportOptions, ImportReport, export, import,
+    CutOverOptions, EtcdCluster, ExportOptions, ExportReport, ImportOptions, ImportReport, cut_over_to_etcd,
+    export, import,
 };
 pub use moves::{MoveOptions, MoveReport, MoveStage, cancel_move, move_keyspace};
 pub use reader::assembly::{AssemblyError, assemble};

@@ -8,5 +8,5 @@ mod import;
 mod watch;
 
 pub use client::EtcdCluster;
-pub use export::{ExportOptions, ExportReport, export};
+pub use export::{ExportOptions, ExportReport, cut_over_to_etcd, export};
 pub use import::{CutOverOptions, ImportOptions, ImportReport, import};

@@ -92,7 +92,7 @@ pub struct MoveReport {
 ///
 /// # Errors
 /// The target has another keyspace of that name, or could not serve the keyspace's clients. A cluster rejects a call, or does not
-/// respond for 30 seconds.
+/// respond for 30 seconds. The target's continuous backup does not get the keyspace.
 pub async fn move_keyspace(
     from: &Session,
     to: &Session,
@@ -120,7 +120,10 @@ pub async fn move_keyspace(
     };
     let report = moved.await?;
     for member in report.shards.iter().chain([&report]).filter(|member| member.stage == MoveStage::Moved) {
-        backed_up::wait(to, &member.keyspace, member.revision).await;
+        let waited = backed_up::wait(to, &member.keyspace, member.revision).await;
+        waited.with_context(|| {
+            format!("the target serves {name}, but the move is unfinished; keep the source's data, and run the command again")
+        })?;
     }
     Ok(report)
 }

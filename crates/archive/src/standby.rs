@@ -14,6 +14,7 @@
 //! | `standby/operators.rs` | copies the operators |
 //! | `standby/report.rs` | compares the copies with the primary, and reports their readiness and lag |
 //! | `standby/claim.rs` | writes the fences to the ownership log |
+//! | `standby/lifting.rs` | decides whether the primary serves again after a fence was lifted |
 //! | `standby/promotion.rs` | decides when a keyspace is promoted |
 //! | `standby/logs.rs` | loads the logs, once all keyspaces are promoted |
 //! | `standby/late_copies.rs` | opens the copies that are undeleted or named after the promotion |
@@ -46,6 +47,7 @@ mod claim;
 mod deletions;
 mod follower;
 mod late_copies;
+mod lifting;
 mod loading;
 mod logs;
 mod operators;
@@ -188,10 +190,12 @@ pub struct LiftedFence {
 
 /// Lets a fenced primary serve its keyspaces again. It is meant for a standby that was lost: one that runs fences them again.
 ///
-/// The primary first raises their revisions above those that the standby may have used, and compacts, so watchers list again.
+/// The primary first raises their revisions above those that the standby may have used, and compacts, so watchers list again. The call
+/// waits for that.
 ///
 /// # Errors
-/// The location cannot be read or written, or `history` does not select one history.
+/// The location cannot be read or written, or `history` does not select one history. [`Error::Unavailable`] if the primary does not
+/// confirm within 30 seconds that it serves; a repeated call waits again.
 pub async fn lift_fence(
     from: &BackupLocation,
     history: Option<&str>,
@@ -206,7 +210,7 @@ pub async fn lift_fence(
         ownership.read(&bucket).await?;
         let fence = ownership.current();
         if !dry_run && fence.newest().is_some() {
-            let is_lifted = ownership.append(&bucket, revoke(&bucket, &fence).await?).await?;
+            let is_lifted = ownership.append(&bucket, revoke(&bucket, &fence).await?, true).await?;
             anyhow::ensure!(
                 is_lifted,
                 "a standby has just changed the fence, so it is not lost; the fence stays"
@@ -214,6 +218,7 @@ pub async fn lift_fence(
         }
         if !dry_run && ownership.exists() {
             ownership.mirror(&bucket).await?;
+            lifting::until_confirmed(&bucket, &ownership).await?;
         }
         let (all, keyspaces) = (fence.all.is_some(), fence.keyspaces.into_keys().collect());
         anyhow::Ok(LiftedFence { history: history.name, all, keyspaces })

@@ -164,6 +164,10 @@ pub enum Fault {
     /// The proxy lets the server execute each PUT, and then responds with an error that clients do not retry,
     /// as for `Refused`.
     LostResponse,
+    /// The proxy responds to every conditional write with 412, whether or not the object exists.
+    ConditionsFail,
+    /// Like `Refused`, only for uploads of batches.
+    BatchesRefused,
 }
 
 /// A proxy in front of the S3 server that injects faults and counts requests. See [`Server::proxy`].
@@ -243,12 +247,18 @@ impl Proxy {
                 n = client.read(&mut up) => {
                     let request = &up[..n?];
                     let fault = *self.fault.lock().unwrap_or_else(PoisonError::into_inner);
-                    if !matches!(fault, Fault::None | Fault::LostResponse) && request.starts_with(b"PUT ") {
+                    if matches!(fault, Fault::Down | Fault::Throttled | Fault::Refused) && request.starts_with(b"PUT ") {
                         self.requests.lock().unwrap_or_else(PoisonError::into_inner).blocked_puts += 1;
                     }
                     match fault {
                         _ if request.is_empty() => return Ok(()),
-                        Fault::None => {}
+                        Fault::ConditionsFail if is_put_with(request, b"if-none-match:") => {
+                            break error_response("412 Precondition Failed", "PreconditionFailed");
+                        }
+                        Fault::BatchesRefused if is_put_with(request, b"/batches/") => {
+                            break error_response("400 Bad Request", "Injected");
+                        }
+                        Fault::None | Fault::ConditionsFail | Fault::BatchesRefused => {}
                         Fault::Down => break String::new(),
                         Fault::Throttled => break error_response("503 Slow Down", "SlowDown"),
                         Fault::Refused => break error_response("400 Bad Request", "Injected"),
@@ -284,6 +294,10 @@ impl Drop for Server {
 
 fn url(port: u16, prefix: &str) -> String {
     format!("s3://{BUCKET}/{prefix}?endpoint=http://127.0.0.1:{port}")
+}
+
+fn is_put_with(request: &[u8], text: &[u8]) -> bool {
+    request.starts_with(b"PUT ") && request.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))
 }
 
 fn error_response(status: &str, code: &str) -> String {

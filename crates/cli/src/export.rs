@@ -1,7 +1,7 @@
 //! `pontoon keyspace export`: mirrors a keyspace to an etcd. The logic is in `pontoon_archive`.
 
 use clap::Args;
-use pontoon_archive::ExportOptions;
+use pontoon_archive::{ExportOptions, ExportReport, cut_over_to_etcd};
 use pontoon_cluster::keyspace_name;
 
 use super::Global;
@@ -30,17 +30,28 @@ pub(crate) struct ExportArgs {
     #[arg(long)]
     without_users: bool,
 
-    /// Exit once the etcd has caught up
+    /// Exit once the etcd has caught up; the keyspace keeps accepting writes
     #[arg(long)]
     once: bool,
+
+    /// Make the keyspace refuse puts once the etcd has caught up, and exit when the etcd has every write; `etcdctl alarm disarm`
+    /// undoes that
+    #[arg(long, conflicts_with = "once")]
+    cut_over: bool,
 }
 
 /// Keeps an etcd up to date.
 pub(super) async fn export(args: ExportArgs, global: &Global) -> anyhow::Result<()> {
-    let ExportArgs { name, to, access, user, without_users, once } = args;
+    let ExportArgs { name, to, access, user, without_users, once, cut_over } = args;
     let (etcd, options) = (access.cluster(to, global.timeout)?, ExportOptions { user, without_users, once });
-    let report = pontoon_archive::export(&session(global)?, &name, &etcd, &options).await?;
-    global.output.print(&report, |report| {
-        format!("the etcd has all of the keyspace {}, up to revision {}", report.keyspace, report.revision)
+    let (report, state) = if cut_over {
+        (cut_over_to_etcd(&session(global)?, &name, &etcd, &options).await?, "refuses puts")
+    } else {
+        (pontoon_archive::export(&session(global)?, &name, &etcd, &options).await?, "still accepts writes")
+    };
+    global.output.print(&report, |ExportReport { keyspace, revision, .. }| {
+        format!(
+            "the etcd has all of the keyspace {keyspace}, up to revision {revision}; the keyspace {state}"
+        )
     })
 }

@@ -9,7 +9,7 @@ use pontoon_archive::{CutOverOptions, ImportOptions};
 use pontoon_cluster::keyspace_name;
 use tokio::sync::oneshot;
 
-use super::backup::session;
+use super::backup::asking_session;
 use super::etcd::{Access, Member, member};
 use super::saved::definition::DefinitionArgs;
 use super::{Global, units};
@@ -36,7 +36,7 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     without_users: bool,
 
-    /// Cut over without waiting for Enter; the etcd's clients must have stopped writing
+    /// Cut over without waiting for Enter
     #[arg(long)]
     cut_over: bool,
 
@@ -50,11 +50,20 @@ pub(crate) struct ImportArgs {
 /// Flags that protect against lost writes during the cut-over.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct CutOverArgs {
-    /// Make the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm; `etcdctl alarm disarm` undoes that
+    /// Make the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm; `etcdctl alarm disarm` undoes that [default,
+    /// except with --prefix]
     #[arg(long)]
     fence: bool,
 
-    /// Open the keyspace only after the etcd has had no write for this long [default: 15s, or 1s with --fence]
+    /// Let the etcd accept writes after the cut-over, which the keyspace never gets
+    #[arg(long, conflicts_with = "fence")]
+    no_fence: bool,
+
+    /// Do not ask before a cut-over that leaves the etcd unfenced, with --no-fence or --prefix
+    #[arg(long)]
+    yes: bool,
+
+    /// Open the keyspace only after the etcd has had no write for this long [default: 1s, or 15s without a fence]
     #[arg(long, value_name = "D", value_parser = units::duration)]
     quiet_for: Option<Duration>,
 
@@ -66,11 +75,12 @@ pub(crate) struct CutOverArgs {
 /// Copies an etcd into a keyspace, and applies the etcd's later changes until the cut-over to the keyspace.
 pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<()> {
     let ImportArgs { name, from, access, prefix, without_users, cut_over, safety, definition } = args;
-    let CutOverArgs { fence, quiet_for, watch_for } = safety;
+    let CutOverArgs { fence, no_fence, yes, quiet_for, watch_for } = safety;
     let (etcd, trigger) = (access.cluster(from, global.timeout)?, (!cut_over).then(|| enter_key().boxed()));
-    let cut_over = CutOverOptions { fence, quiet_for, watch_for };
+    let cut_over = CutOverOptions { fence: fence || !no_fence, quiet_for, watch_for };
     let options = ImportOptions { prefix, without_users, overrides: definition.overrides(), cut_over };
-    let report = pontoon_archive::import(&session(global)?, &name, &etcd, &options, trigger).await?;
+    let report =
+        pontoon_archive::import(&asking_session(global, yes)?, &name, &etcd, &options, trigger).await?;
     global.output.print(&report, |report| {
         format!(
             "keyspace {} with id {} takes over at revision {}, {} ms after the last check of the etcd",

@@ -12,8 +12,8 @@ use pontoon_cluster::diagnosis::{Problem, Severity, Verdict, is_healthy};
 use pontoon_cluster::internal::Evidence;
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
-    ClusterStatus, GroupKind, GroupStatus, GroupSummary, ScrubPass, StateSize, StatusRequest, StoreState,
-    StoreSummary,
+    ClusterStatus, GroupKind, GroupStatus, GroupSummary, HealthRequest, ScrubPass, StateSize, StatusRequest,
+    StoreState, StoreSummary,
 };
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ use self::connection::{ConnectionDocument, connection_table};
 use self::flow::FlowDocument;
 use crate::Global;
 use crate::connect::{Retry, ask};
-use crate::health::{Names, health};
+use crate::health::{Names, ask_health};
 use crate::output::{Hex, OutputFormat, print_text, table};
 use crate::paint::Paint;
 use crate::units;
@@ -296,7 +296,7 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         global.output.print(&document, |document| document.table(|id| names.name(id)))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let health = health(global, "").await?;
+    let health = ask_health(global, HealthRequest { check_backup: true, ..HealthRequest::default() }).await?;
     let (mut whole, mut evidence) = (Verdict::of(&health), Evidence::of(&health));
     let ports = ClientPorts::check(&args.ports, &health, global).await;
     whole.cluster.extend(ports.problem());

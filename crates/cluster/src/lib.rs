@@ -21,6 +21,7 @@
 //! | `upgrade.rs` | finalizes an upgrade |
 //! | `consensus.rs` | adapts the node to the consensus interface of the etcd services |
 //! | `registry.rs` | proposes registry changes to the meta group |
+//! | `restorable.rs` | derives the restorable time from the stores' confirmed uploads |
 //! | `operator_token.rs` | operators' login tokens |
 //! | `ids.rs`, `random.rs` | matches the ids that users type; generates random ids |
 //! | `work_kind.rs` | the kinds of operations in progress |
@@ -42,6 +43,7 @@ mod random;
 pub mod recovery;
 mod registry;
 mod replicas;
+mod restorable;
 #[doc(hidden)]
 pub mod runtime;
 mod startup;

@@ -298,6 +298,8 @@ impl Runtime {
         stats: Arc<MaintenanceStats>,
     ) -> EtcdServices<NodeConsensus> {
         let (shared, Settings { limits, retention, .. }) = (Arc::new(consensus.clone()), &self.settings);
+        let engine = self.engine.clone();
+        self.background(async move { engine.fence_gate().detect_pauses().await });
         self.background(pontoon_kv::expire_leases(self.engine.clone(), Arc::clone(&shared)));
         self.background(pontoon_kv::run_maintenance(self.engine.clone(), shared, *limits, *retention, stats));
         EtcdServices::new(consensus, Arc::<KeyspaceDirectory>::clone(&self.directory), *limits)

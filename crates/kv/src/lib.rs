@@ -110,6 +110,7 @@ pub mod internal {
         pub use crate::log::internal::*;
     }
 
+    pub use crate::archive::gate::{FenceGate, Held};
     pub use crate::command::{RECOVERY_RAISE, recovery_raise};
     pub use crate::consensus::propose_status;
     pub use crate::error::texts::etcd_error;

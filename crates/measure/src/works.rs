@@ -46,7 +46,8 @@ struct Entry {
     /// Time of the last progress report from the process that runs the operation; `None` for an operation of
     /// this process.
     reported_at: Option<Instant>,
-    details: Option<Box<dyn Any + Send>>,
+    /// At most one value of each type.
+    details: Vec<Box<dyn Any + Send>>,
 }
 
 #[derive(Debug, Default)]
@@ -74,7 +75,7 @@ impl Works {
         let mut all = self.lock();
         let id = all.next;
         all.next += 1;
-        all.own.insert(id, Entry { state, begun: Instant::now(), reported_at: None, details: None });
+        all.own.insert(id, Entry { state, begun: Instant::now(), reported_at: None, details: Vec::new() });
         Work { works: self.clone(), id }
     }
 
@@ -95,7 +96,7 @@ impl Works {
         if let Some(entry) = all.remote.get_mut(&id) {
             (entry.state, entry.reported_at) = (state, Some(now));
         } else if all.remote.len() < REMOTE_OPERATIONS_MAX {
-            all.remote.insert(id, Entry { state, begun: now, reported_at: Some(now), details: None });
+            all.remote.insert(id, Entry { state, begun: now, reported_at: Some(now), details: Vec::new() });
         }
     }
 
@@ -103,7 +104,7 @@ impl Works {
     #[doc(hidden)]
     #[must_use]
     pub fn details<T: Any + Clone>(&self) -> Option<T> {
-        self.lock().own.values().find_map(|entry| entry.details.as_ref()?.downcast_ref().cloned())
+        self.lock().own.values().flat_map(|entry| &entry.details).find_map(|it| it.downcast_ref().cloned())
     }
 
     /// Returns all running operations with their elapsed times, oldest first.
@@ -150,11 +151,20 @@ impl Work {
         });
     }
 
-    /// Publishes the part of the operation's state that is specific to its kind.
+    /// Publishes the part of the operation's state that is specific to its kind. It replaces the details of the same type.
     #[doc(hidden)]
-    pub fn details(&self, details: impl Any + Send) {
+    pub fn details<T: Any + Send>(&self, details: T) {
         if let Some(entry) = self.works.lock().own.get_mut(&self.id) {
-            entry.details = Some(Box::new(details));
+            entry.details.retain(|known| !known.is::<T>());
+            entry.details.push(Box::new(details));
+        }
+    }
+
+    /// Withdraws the [details](Self::details) of this type.
+    #[doc(hidden)]
+    pub fn remove_details<T: Any>(&self) {
+        if let Some(entry) = self.works.lock().own.get_mut(&self.id) {
+            entry.details.retain(|known| !known.is::<T>());
         }
     }
 

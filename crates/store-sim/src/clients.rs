@@ -73,6 +73,7 @@ impl Clients {
             repeat(pause_ms_max, |tenant| leases::hold(tenant).boxed());
         }
         repeat(10_000, |tenant| crate::backup::restore_any(tenant).boxed());
+        repeat(1_000, |tenant| crate::backup::restore_to_reported_time(tenant).boxed());
         let mut recorder = JoinSet::new();
         recorder.spawn(watches::record(Arc::clone(&tenant)));
         recorder.spawn(crate::availability::monitor(Arc::clone(&tenant)));

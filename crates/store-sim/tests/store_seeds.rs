@@ -16,7 +16,9 @@ fn a_seed_gives_the_same_trace_in_this_process_and_in_another() {
     let [first, other, again] = [1, 2, 1].map(run);
     assert_eq!(first, again);
     assert_ne!(first.digest, other.digest);
-    for event in ["write acknowledged", "read", "watch opened", "hashes match", "restore"] {
+    for event in
+        ["write acknowledged", "read", "watch opened", "hashes match", "restore", "restorable time checked"]
+    {
         let covers = |report: &Report| report.events.contains_key(event);
         assert!(
             covers(&first) || covers(&other) || (3..=10).any(|seed| covers(&run(seed))),

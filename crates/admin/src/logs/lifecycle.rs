@@ -95,7 +95,9 @@ impl AdminService {
     /// Refuses a write to a log that does not serve. The log checks that again when it applies the write, except for a load
     /// that only the registry announces.
     pub(super) async fn check_log_writable(&self, log: &LogState) -> Result<(), Status> {
-        if self.log_ownership(log) != Ownership::Serving {
+        let is_stopped = || self.log_ownership(log) != Ownership::Serving;
+        self.engine.fence_gate().pass(log.group(), is_stopped).await?;
+        if is_stopped() {
             // This replica may lag behind the log's opening.
             let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(log.group())).await;
         }

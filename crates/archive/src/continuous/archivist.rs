@@ -7,23 +7,28 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_bucket::Bucket;
 use pontoon_cluster::KeyspaceDirectory;
-use pontoon_cluster::internal::KeyRefused;
+use pontoon_cluster::internal::{HistoryCheck, KeyRefused, RestorableTime};
 use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
-use pontoon_proto::v1::{HealthResponse, UploadMark};
-use tokio::sync::watch;
+use pontoon_proto::v1::{BackupCoverage, HealthResponse, UploadMark};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::format::history;
 use crate::now_ms;
+use crate::restore::keyspace::fingerprint;
 use crate::startup::Startup;
+use coverage::{Catalogued, Coverage};
 pub use keys::KeyPolicy;
 use keys::NotAdmitted;
+use peers::Peers;
 use uploader::Uploader;
 
 mod catalogues;
+mod coverage;
 mod fencing;
+mod gate;
 mod keys;
 mod peers;
 mod segments;
@@ -37,6 +42,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The longest interval between checks that this cluster's backup directory (its history) still exists in the
 /// bucket.
 const IDENTITY_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// The most callers that wait for one such check.
+const HISTORY_CHECKS_MAX: usize = 64;
 /// A group gets a new full copy once restoring its latest state needs changes that are older than this, or
 /// than `--backup-keep` if that is shorter. The old batches can then be pruned.
 const REBASE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -69,6 +76,9 @@ type AskHealth = Box<dyn Fn() -> BoxFuture<'static, Option<HealthResponse>> + Se
 /// The current error of the task that uploads catalogues.
 type SharedError = Arc<Mutex<Option<String>>>;
 
+/// The progress of that task.
+type SharedCatalogued = Arc<Mutex<Catalogued>>;
+
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -87,30 +97,54 @@ impl Archivist {
         self.run_in_cluster(interval, Box::new(|| std::future::ready(None).boxed()))
     }
 
-    /// Like [`Self::run_every`]. The heartbeats for a standby then include the lag of all stores, which `health` reports.
+    /// Like [`Self::run_every`]. The metrics and the heartbeats for a standby then have the restorable time, which `health` reports.
     #[doc(hidden)]
     #[must_use]
     pub fn run_in_cluster(self, interval: Duration, health: AskHealth) -> BoxFuture<'static, ()> {
+        // The store may serve clients before the future is first polled.
+        self.close_gate();
         self.archive(interval.max(Duration::from_millis(1)), health).boxed()
     }
 
     async fn archive(self, interval: Duration, health: AskHealth) {
         let work = self.engine.works().begin("archive", 0, &self.bucket.place().to_string());
+        let peers = Peers::default();
+        // An unresponsive store delays the reports, and must not delay a fence.
+        pontoon_platform::select! {
+            () = self.write_history(&work, &peers, interval) => {}
+            () = peers.watch(&health, &work) => {}
+            () = self.consult_peers(&health, &work) => {}
+        }
+    }
+
+    async fn write_history(&self, work: &Work, peers: &Peers, interval: Duration) {
+        let ((sender, mut checks), mut lost_ms) = (mpsc::channel(HISTORY_CHECKS_MAX), 0);
         loop {
-            let (bucket, registry) = self.attach(&work).await;
+            let (bucket, registry) = pontoon_platform::select! {
+                attached = self.attach(work) => attached,
+                never = self.read_fence_early(work) => match never {},
+            };
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
-            self.count_upload(&work);
-            let trouble = SharedError::default();
+            self.count_upload(work);
+            work.details(HistoryCheck(sender.clone()));
+            // Stores may reach the bucket by different URLs.
+            let name = bucket.place().to_string().rsplit('/').next().map(str::to_owned).unwrap_or_default();
+            let coverage = Coverage::new(&self.node, fingerprint(&[name.as_bytes()]), lost_ms);
+            let (shared, mut callers) = (<(SharedError, SharedCatalogued)>::default(), Vec::new());
             pontoon_platform::select! {
-                () = Uploader::new(&self, bucket.clone(), &work, Arc::clone(&trouble), interval).run() => {}
-                () = self.maintain_catalogues(&bucket, &work, &trouble) => {}
-                () = self.serve_standby(&bucket, &work, &health) => {}
+                () = Uploader::new(self, bucket.clone(), work, shared.clone(), coverage, interval).run() => {}
+                () = self.maintain_catalogues(&bucket, work, &shared.0, &shared.1) => {}
+                () = self.obey_fences(&bucket, work, peers) => {}
                 () = self.until_key_changes(&bucket, registry) => tracing::info!("the backup's key has changed"),
-                () = self.until_emptied(&bucket) => tracing::error!(
+                () = self.until_emptied(&bucket, &mut checks, &mut callers) => tracing::error!(
                     place = %bucket.place(),
                     "objects of the backup were deleted from the bucket, and restore points may be lost; uploading what is missing"
                 ),
             }
+            lost_ms = now_ms();
+            work.remove_details::<BackupCoverage>();
+            work.remove_details::<RestorableTime>();
+            drop(callers);
         }
     }
 
@@ -150,8 +184,8 @@ impl Archivist {
             let attached = startup.attempt(attached).await;
             if matches!(attached, Err(NotAdmitted::Refused(_))) {
                 work.details(KeyRefused);
-            } else if self.engine.works().details::<KeyRefused>().is_some() {
-                work.details(());
+            } else {
+                work.remove_details::<KeyRefused>();
             }
             let trouble = match attached {
                 Ok(Some(attached)) => {
@@ -171,10 +205,18 @@ impl Archivist {
         }
     }
 
-    /// Completes when this cluster's history (its backup directory) has lost its first object, and perhaps all.
-    async fn until_emptied(&self, bucket: &Bucket) {
+    /// Completes when this cluster's history (its backup directory) has lost its first object, and perhaps all. It also
+    /// checks on request; `callers` then has those who wait for the result.
+    async fn until_emptied(
+        &self,
+        bucket: &Bucket,
+        checks: &mut mpsc::Receiver<oneshot::Sender<()>>,
+        callers: &mut Vec<oneshot::Sender<()>>,
+    ) {
         loop {
-            tokio::time::sleep(self.check_period().min(IDENTITY_CHECK_INTERVAL_MAX)).await;
+            callers.clear();
+            let period = self.check_period().min(IDENTITY_CHECK_INTERVAL_MAX);
+            let _ = tokio::time::timeout(period, checks.recv_many(callers, HISTORY_CHECKS_MAX)).await;
             // Ignore errors here: the uploads already report an unreachable bucket.
             if matches!(history::exists(bucket).await, Ok(false)) {
                 return;

@@ -50,6 +50,8 @@ pub(crate) struct Task {
     pub(crate) since: Option<Position>,
     pub(crate) rebase: Option<Rebase>,
     pub(crate) header: Header,
+    /// Any change that the header's timeline lacks was committed after this time.
+    pub(crate) observed_ms: u64,
 }
 
 /// The metadata of a piece (a full or incremental backup) that is being uploaded. It updates the group's
@@ -121,27 +123,25 @@ pub(crate) struct Packed {
 }
 
 /// Reads the next backup of each group in `tasks`, in order, and packs them into batches, with blocking I/O.
-/// `observed_ms` is the time at which the groups' revisions were last sampled; any newer change was committed
-/// after it.
-pub(crate) fn pack(tasks: Vec<Task>, slots: Slots, observed_ms: u64) -> Packed {
+pub(crate) fn pack(tasks: Vec<Task>, slots: Slots) -> Packed {
     let mut packed = Packed { slots, ..Packed::default() };
     for task in tasks {
         let leadership = task.leadership;
         packed.is_full |= packed.hot.batch.len() >= BATCH_BYTES_MAX;
-        let added = if packed.is_full { Err(Skipped::Nothing) } else { packed.add(task, observed_ms) };
+        let added = if packed.is_full { Err(Skipped::Nothing) } else { packed.add(task) };
         packed.skipped.extend(added.err().map(|why| (leadership, why)));
     }
     packed
 }
 
 impl Packed {
-    fn add(&mut self, mut task: Task, observed_ms: u64) -> Result<(), Skipped> {
+    fn add(&mut self, mut task: Task) -> Result<(), Skipped> {
         let snapshot = task.source.snapshot(task.term).map_err(Skipped::Failed)?;
         Owner { fence: task.header.fence, is_incoming: task.header.is_incoming } = snapshot.owner();
         let has_moved = task.since.as_ref().map_or(Ok(true), |since| snapshot.is_after(since));
         let (has_moved, mark) = (has_moved.map_err(Skipped::Failed)?, snapshot.position.mark);
         if task.header.timeline.last().is_none_or(|sample| sample.index < mark.moment.index) {
-            let (from_ms, at_ms) = (if has_moved { observed_ms } else { 0 }, snapshot.at_ms);
+            let (from_ms, at_ms) = (if has_moved { task.observed_ms } else { 0 }, snapshot.at_ms);
             task.header.timeline.push(Sample {
                 from_ms,
                 at_ms,

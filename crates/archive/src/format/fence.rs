@@ -16,7 +16,7 @@ use crate::format::envelope::{get_message, put_message, put_message_if_absent};
 
 const FENCE: &str = "FENCE";
 const OWNERSHIP: &str = "ownership";
-const PROBE: &str = "PROBE";
+const PROBES: &str = "probes";
 
 /// The interval at which the ownership log is listed, because a lifecycle rule may expire its records.
 const RELIST_INTERVAL: Duration = Duration::from_secs(60);
@@ -125,8 +125,13 @@ impl Ownership {
         self.has_standby() || self.logged.is_some()
     }
 
+    /// The number of the newest record; 0 if there is none.
+    pub(crate) fn number(&self) -> u64 {
+        self.logged.as_ref().map_or(0, |(number, _)| *number)
+    }
+
     fn next_number(&self) -> u64 {
-        self.logged.as_ref().map_or(0, |(number, _)| *number) + 1
+        self.number() + 1
     }
 
     /// Reads the records that are new. In a history that never had a standby, all calls but the first make one request.
@@ -152,12 +157,23 @@ impl Ownership {
     }
 
     /// Adds a record after the one that was read last. Returns `false` if another writer was first; [`Self::current`] then has
-    /// that writer's record.
-    pub(crate) async fn append(&mut self, history: &Bucket, mut record: Fence) -> Result<bool, BucketError> {
+    /// that writer's record. If the bucket rejects every conditional write, only a record that `is_forced` is written.
+    pub(crate) async fn append(
+        &mut self,
+        history: &Bucket,
+        mut record: Fence,
+        is_forced: bool,
+    ) -> Result<bool, BucketError> {
         record.last_fence = record.last_fence.max(record.newest().unwrap_or(0));
-        put_message_if_absent(history, &object(OWNERSHIP, self.next_number()), &record).await?;
+        let number = self.next_number();
+        create(history, &object(OWNERSHIP, number), &record, is_forced).await?;
         self.listed_at = None;
         self.read(history).await?;
+        if self.number() < number {
+            return Err(
+                history.unusable(format!("the bucket does not list the new record {number} of {OWNERSHIP}/"))
+            );
+        }
         Ok(self.current() == record)
     }
 
@@ -165,7 +181,7 @@ impl Ownership {
     pub(crate) async fn mirror(&mut self, history: &Bucket) -> Result<(), BucketError> {
         let current = self.current();
         match &self.mirror {
-            None => put_message_if_absent(history, FENCE, &current).await?,
+            None => create(history, FENCE, &current, true).await?,
             Some(mirror) if *mirror == current || self.logged.is_none() => {}
             Some(_) => {
                 if let Err(error) = put_message(history, FENCE, &current).await {
@@ -177,21 +193,49 @@ impl Ownership {
     }
 }
 
-/// Returns whether the bucket ignores the condition of a conditional write, so that the ownership log cannot choose between two
-/// concurrent writers. `id` is random.
-pub(crate) async fn ignores_conditions(history: &Bucket, id: u64) -> Result<bool, BucketError> {
-    is_replaced_by(history, id, async |value| put_message_if_absent(history, PROBE, &value).await).await
+/// Writes an object unless it exists. If the bucket refuses that although it has no such object, writes it without the condition
+/// if `is_forced`, and fails otherwise.
+async fn create(history: &Bucket, name: &str, record: &Fence, is_forced: bool) -> Result<(), BucketError> {
+    put_message_if_absent(history, name, record).await?;
+    match get_message::<Fence>(history, name).await? {
+        Some(_) => Ok(()),
+        None if is_forced => put_message(history, name, record).await,
+        None => Err(history.unusable(REJECTS_CONDITIONS.to_owned())),
+    }
 }
 
-/// Returns whether `put` replaces the object `PROBE`.
-async fn is_replaced_by(
-    history: &Bucket,
-    id: u64,
-    put: impl AsyncFn(u64) -> Result<(), BucketError>,
-) -> Result<bool, BucketError> {
-    put(!id).await?;
-    put(id).await?;
-    Ok(get_message(history, PROBE).await? == Some(id))
+pub(crate) const REJECTS_CONDITIONS: &str = "the bucket rejects every conditional write (If-None-Match), which a planned promotion \
+                                             needs; use an object store that supports them";
+
+/// How a bucket treats the condition that an object must not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Conditions {
+    Honoured,
+    /// It replaces the object, so the ownership log cannot choose between two concurrent writers.
+    Ignored,
+    /// It does not even create a new object.
+    Rejected,
+}
+
+impl Conditions {
+    /// Tests the bucket. `id` is random.
+    pub(crate) async fn probe(history: &Bucket, id: u64) -> Result<Self, BucketError> {
+        Self::of(history, id, async |name, value| put_message_if_absent(history, name, &value).await).await
+    }
+
+    async fn of(
+        history: &Bucket,
+        id: u64,
+        put: impl AsyncFn(&str, u64) -> Result<(), BucketError>,
+    ) -> Result<Self, BucketError> {
+        let name = object(PROBES, id);
+        put(&name, 1).await?;
+        put(&name, 2).await?;
+        let stored: Option<u64> = get_message(history, &name).await?;
+        // A retention policy may forbid the deletion.
+        let _ = history.delete(vec![name]).await;
+        Ok(stored.map_or(Self::Rejected, |value| if value == 1 { Self::Honoured } else { Self::Ignored }))
+    }
 }
 
 #[cfg(test)]
@@ -213,33 +257,31 @@ mod tests {
     async fn one_of_two_concurrent_writers_wins() {
         let history = bucket();
         let (mut first, mut second) = (read(&history).await, read(&history).await);
-        assert!(first.append(&history, all(1, 5)).await.unwrap());
-        assert!(!second.append(&history, all(2, 6)).await.unwrap());
+        assert!(first.append(&history, all(1, 5), false).await.unwrap());
+        assert!(!second.append(&history, all(2, 6), false).await.unwrap());
         assert_eq!((second.current().standby, read(&history).await.current().standby), (1, 1));
     }
 
     #[tokio::test]
-    async fn the_probe_detects_a_write_that_ignores_its_condition() {
+    async fn the_probe_detects_a_bucket_that_ignores_or_rejects_conditions() {
         let history = bucket();
-        for id in [7, 8] {
-            assert!(!ignores_conditions(&history, id).await.unwrap());
-        }
-        assert!(
-            is_replaced_by(&history, 9, async |id| put_message(&history, PROBE, &id).await).await.unwrap()
-        );
+        assert_eq!(Conditions::probe(&history, 7).await.unwrap(), Conditions::Honoured);
+        let replace = async |name: &str, value| put_message(&history, name, &value).await;
+        assert_eq!(Conditions::of(&history, 8, replace).await.unwrap(), Conditions::Ignored);
+        assert_eq!(Conditions::of(&history, 9, async |_, _| Ok(())).await.unwrap(), Conditions::Rejected);
     }
 
     #[tokio::test]
     async fn an_outdated_mirror_is_ignored_and_a_fence_of_the_previous_release_is_obeyed() {
         let history = bucket();
         let (mut standby, mut primary) = (read(&history).await, read(&history).await);
-        assert!(standby.append(&history, all(1, 5)).await.unwrap());
+        assert!(standby.append(&history, all(1, 5), false).await.unwrap());
         standby.mirror(&history).await.unwrap();
         assert_eq!(get_message::<Fence>(&history, FENCE).await.unwrap().unwrap().all, Some(5));
         primary.read(&history).await.unwrap();
         assert_eq!(primary.current().of("a", 1), Some(5));
 
-        assert!(standby.append(&history, standby.current().lifted(1)).await.unwrap());
+        assert!(standby.append(&history, standby.current().lifted(1), false).await.unwrap());
         primary.read(&history).await.unwrap();
         assert_eq!(primary.current().of("a", 1), None);
         put_message(&history, FENCE, &all(2, 6)).await.unwrap();

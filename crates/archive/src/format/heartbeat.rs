@@ -31,7 +31,7 @@ const FOLLOWED_MAX: usize = 4;
 /// The progress of the primary, from its store that leads the registry. It distinguishes an idle primary from one that is cut off.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Heartbeat {
-    /// The time up to which all stores have uploaded their groups, in milliseconds since 1970.
+    /// The time up to which all stores have uploaded their groups, in milliseconds since 1970; 0 if that is unknown.
     #[prost(uint64, tag = "1")]
     pub(crate) uploaded_ms: u64,
     /// The newest catalogue has all definitions from before the fence with this id.
@@ -46,14 +46,18 @@ pub(crate) struct Heartbeat {
     /// The name of the next heartbeat, which is the time of this one; 0 from a primary of release 0.3.
     #[prost(uint64, tag = "5")]
     pub(crate) next_ms: u64,
-    /// The time for which the primary sends no further heartbeat, unless its mark or its fence changes.
+    /// The time for which the primary sends no further heartbeat, unless its mark, its fence or its record changes.
     #[prost(uint64, tag = "6")]
     pub(crate) pause_ms: u64,
+    /// The number of the last record of the ownership log by which the primary serves all that the record does not fence; `None`
+    /// from a primary of release 0.4.
+    #[prost(uint64, optional, tag = "7")]
+    pub(crate) served_record: Option<u64>,
 }
 
 impl Heartbeat {
     pub(crate) fn is_stale(self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.uploaded_ms) >= self.pause_ms.saturating_add(STALE_MS)
+        now_ms.saturating_sub(self.written_ms()) >= self.pause_ms.saturating_add(STALE_MS)
     }
 
     /// The time of the write, or a lower bound of it for a heartbeat of release 0.3.
@@ -135,8 +139,12 @@ impl HeartbeatWriter {
         progress: Heartbeat,
         now_ms: u64,
     ) -> Result<(), BucketError> {
-        let is_news = |last: Heartbeat| (last.mark, last.fence) != (progress.mark, progress.fence);
-        if progress.mark == 0 || self.last.is_none_or(is_news) {
+        let news = |it: Heartbeat| (it.mark, it.fence, it.served_record);
+        let is_news = |last| news(last) != news(progress);
+        if progress.mark == 0
+            || progress.uploaded_ms.saturating_add(IDLE_AFTER_MS) < now_ms
+            || self.last.is_none_or(is_news)
+        {
             self.active_ms = now_ms;
         } else if self.last.is_some_and(|last| now_ms.abs_diff(last.next_ms) < last.pause_ms) {
             return Ok(());
@@ -155,7 +163,10 @@ impl HeartbeatWriter {
         let name = previous.map(|it| it.next_ms).filter(|ms| ms.saturating_add(NAME_AGE_MAX_MS) > now_ms);
         let name = name.unwrap_or(now_ms);
         let pause_ms = if now_ms.abs_diff(self.active_ms) >= IDLE_AFTER_MS { IDLE_INTERVAL_MS } else { 0 };
-        let heartbeat = Heartbeat { next_ms: now_ms.max(name).saturating_add(1), pause_ms, ..progress };
+        // The time that an earlier heartbeat has confirmed still holds.
+        let uploaded_ms = previous.filter(|_| progress.uploaded_ms == 0).unwrap_or(progress).uploaded_ms;
+        let next_ms = now_ms.max(name).saturating_add(1);
+        let heartbeat = Heartbeat { uploaded_ms, next_ms, pause_ms, ..progress };
         put_message(history, &object(HEARTBEATS, name), &heartbeat).await?;
         if previous.is_none() || now_ms.abs_diff(self.anchored_ms) >= ANCHOR_INTERVAL_MS {
             let anchored = put_message(history, ANCHOR, &heartbeat).await;

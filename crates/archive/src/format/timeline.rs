@@ -2,12 +2,21 @@
 //!
 //! While the bucket is unreachable, samples are buffered and then uploaded with the group's next backup. A
 //! restore to a time during that outage uses them to find its revision.
+//!
+//! A tick falls on every whole second, so that a restore to such a time has every earlier write, and only those later ones by which
+//! the tick was late.
 
 use prost::Message;
 
 /// The most samples kept per group, which bounds memory during a long outage of the bucket. Beyond it,
 /// neighbouring samples are merged.
 const SAMPLES_MAX: usize = 1024;
+const SECOND_MS: u64 = 1000;
+
+/// Returns the first whole second after a time.
+pub(crate) fn next_second_ms(ms: u64) -> u64 {
+    (ms / SECOND_MS + 1) * SECOND_MS
+}
 
 /// A revision and applied index of a group, with bounds on their commit time: after `from_ms` and by `at_ms`,
 /// in milliseconds since 1970.
@@ -28,6 +37,22 @@ pub(crate) struct Sample {
     pub(crate) index: u64,
 }
 
+impl Sample {
+    /// Whether a restore to the time `ms` includes this sample. One to a whole second also includes a sample of the following
+    /// second that may have earlier changes.
+    pub(crate) fn precedes(&self, ms: u64) -> bool {
+        self.at_ms <= ms
+            || (ms.is_multiple_of(SECOND_MS)
+                && self.from_ms < ms
+                && Self::earliest_preceded_ms(self.at_ms) <= ms)
+    }
+
+    /// Returns the time before which no restore includes a sample that was taken at `at_ms`.
+    pub(crate) fn earliest_preceded_ms(at_ms: u64) -> u64 {
+        at_ms.saturating_sub(SECOND_MS - 1)
+    }
+}
+
 /// The samples of one group's commit times that are not uploaded yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timeline {
@@ -45,10 +70,15 @@ impl Timeline {
             Some(_) => {}
             None => sample.from_ms = 0,
         }
-        if self.samples.len() >= SAMPLES_MAX {
+        if self.is_full() {
             self.merge_closest();
         }
         self.samples.push(sample);
+    }
+
+    /// Whether the next sample costs resolution.
+    pub(crate) fn is_full(&self) -> bool {
+        self.samples.len() >= SAMPLES_MAX
     }
 
     /// Merges the two neighbouring samples that together span the shortest time, so that the resolution of

@@ -10,12 +10,14 @@ use anyhow::anyhow;
 use futures_util::{StreamExt as _, stream};
 use pontoon_client::internal::Failover;
 use pontoon_kv::archive::change_hash;
+use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{
-    AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest, AuthUserListRequest,
-    LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
+    AlarmRequest, AlarmType, AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
+    AuthUserListRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
 };
 use prost::Message as _;
 use tonic::{Code, Response};
@@ -191,6 +193,12 @@ impl Etcd {
         let any = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
         let response = self.call(KvClient::new(self.channel()).range(self.request(any)?)).await?;
         Ok(response.header.unwrap_or_default())
+    }
+
+    /// Raises or clears a member's NOSPACE alarm. While one is raised, all members refuse puts and new leases, and serve reads.
+    pub(super) async fn alarm(&self, action: AlarmAction, member_id: u64) -> anyhow::Result<()> {
+        let request = AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
+        self.call(MaintenanceClient::new(self.channel()).alarm(self.request(request)?)).await.map(drop)
     }
 
     /// The revision that includes every acknowledged write.

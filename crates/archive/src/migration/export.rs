@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use pontoon_kv::EtcdError;
 use pontoon_kv::internal::etcd_error;
+use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -113,7 +114,21 @@ pub async fn export(
     to: &EtcdCluster,
     options: &ExportOptions,
 ) -> Result<ExportReport, Error> {
-    Ok(mirror(session, name, to, options.clone()).await?)
+    Ok(mirror(session, name, to, options.clone(), false).await?)
+}
+
+/// Lets the etcd catch up, fences the keyspace, and returns once the etcd has every write. The fence is the keyspace's NOSPACE
+/// alarm: it blocks puts and new leases until `etcdctl alarm disarm`, also if the call fails. A repeated call continues.
+///
+/// # Errors
+/// As for [`export`].
+pub async fn cut_over_to_etcd(
+    session: &Session,
+    name: &str,
+    to: &EtcdCluster,
+    options: &ExportOptions,
+) -> Result<ExportReport, Error> {
+    Ok(mirror(session, name, to, options.clone(), true).await?)
 }
 
 async fn mirror(
@@ -121,8 +136,10 @@ async fn mirror(
     name: &str,
     to: &EtcdCluster,
     options: ExportOptions,
+    cuts_over: bool,
 ) -> anyhow::Result<ExportReport> {
     let ExportOptions { user, without_users, once } = options;
+    let (once, mut needs_fence) = (once || cuts_over, cuts_over);
     let etcd = Etcd::connect(to, session.timeout).await.context("the etcd")?;
     let keyspace = Etcd::keyspace(name, user, session).await?;
     if !without_users {
@@ -140,7 +157,15 @@ async fn mirror(
     };
     let mut last_error = String::new();
     let revision = loop {
-        match follower.run(once).await {
+        let exported = async {
+            if needs_fence {
+                follower.run(true).await?;
+                follower.fence().await?;
+                needs_fence = false;
+            }
+            follower.run(once).await
+        };
+        match exported.await {
             Ok(revision) => break revision,
             Err(error) if error.is::<Diverged>() || (once && error.is::<TooLarge>()) => return Err(error),
             Err(error) if error.is::<Compacted>() => {
@@ -243,6 +268,13 @@ impl Follower {
             }
             self.report_progress(target);
         }
+    }
+
+    async fn fence(&self) -> anyhow::Result<()> {
+        let member = self.keyspace.header().await?.member_id;
+        self.keyspace.alarm(AlarmAction::Activate, member).await.context("cannot fence the keyspace")?;
+        self.session.note("the keyspace is fenced: it refuses puts until `etcdctl alarm disarm`");
+        Ok(())
     }
 
     /// Reports how many of the keyspace's revisions have been exported. `target` is the keyspace's revision

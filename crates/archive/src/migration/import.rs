@@ -57,6 +57,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of times that one import starts over with a new snapshot of the etcd.
 const RESTARTS_MAX: usize = 3;
 
+const UNFENCED: &str =
+    "the etcd is not fenced, so it acknowledges writes after the cut-over that the keyspace never gets";
+
 /// The options of [`import`].
 #[derive(Clone, Debug, Default)]
 pub struct ImportOptions {
@@ -90,7 +93,7 @@ pub struct ImportReport {
 ///
 /// # Errors
 /// The keyspace exists or was imported from another etcd, one side is unreachable at the start, or the etcd gets writes during
-/// or after the cut-over.
+/// or after the cut-over. A cut-over without a fence needs the consent of [`Session::on_loss`].
 pub async fn import(
     session: &Session,
     name: &str,
@@ -108,6 +111,11 @@ async fn run(
     options: &ImportOptions,
     mut trigger: Option<BoxFuture<'_, ()>>,
 ) -> anyhow::Result<ImportReport> {
+    let fence = options.cut_over.fence && options.prefix.is_none();
+    let confirm = || if fence { Ok(()) } else { session.confirm(UNFENCED) };
+    if trigger.is_none() {
+        confirm()?;
+    }
     let mut etcd = Etcd::connect(from, session.timeout).await.context("the etcd")?;
     let prefix_hash = options.prefix.as_ref().map_or(0, |prefix| change_hash(prefix.as_bytes(), b"", false));
     let import = Import { session, name, options, source: etcd.pin_cluster().await? ^ prefix_hash };
@@ -117,9 +125,10 @@ async fn run(
         let finished = async {
             if let Some(trigger) = &mut trigger {
                 follower.follow_until(trigger).await?;
+                confirm()?;
             }
             trigger = None;
-            follower.cut_over(options.cut_over).await
+            follower.cut_over(CutOverOptions { fence, ..options.cut_over }).await
         };
         let why = match finished.await {
             Ok(opened) => break opened,
@@ -140,7 +149,11 @@ async fn run(
         follower = import.copy(etcd, Some(stale)).await?;
     };
     let cut_over_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-    backed_up::wait(session, name, revision).await;
+    // A repeated import could not resume this wait, because the keyspace is open.
+    let waited = backed_up::wait_without_limit(session, name, revision).await;
+    waited.with_context(|| {
+        format!("the keyspace {name} is open; keep the etcd's data until the backup has it")
+    })?;
     Ok(ImportReport {
         keyspace: name.to_owned(),
         id: format!("{:016x}", follower.copy.id()),

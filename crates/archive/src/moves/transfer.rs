@@ -190,7 +190,7 @@ impl<'a> Transfer<'a> {
             return Err(UsageError::new(why).into());
         }
         self.from.note(&format!("the copy equals the original at revision {}", summary.revision));
-        backed_up::wait(self.to(), self.name, summary.revision).await;
+        backed_up::wait(self.to(), self.name, summary.revision).await.context("nothing is fenced")?;
         self.verify_access().await
     }
 

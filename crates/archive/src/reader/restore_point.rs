@@ -190,7 +190,7 @@ async fn within_first(
         None if piece.at_ms <= ms.saturating_add(NEW_WITHOUT_TIMES_MS) => Ok(Some(point)),
         Some(Header { timeline, is_first: true, .. }) => {
             let was_new = || timeline.first().filter(|sample| sample.at_ms <= ms.saturating_add(NEW_MS));
-            let Some(sample) = timeline.iter().rfind(|sample| sample.at_ms <= ms).or_else(was_new) else {
+            let Some(sample) = timeline.iter().rfind(|sample| sample.precedes(ms)).or_else(was_new) else {
                 return Ok(None);
             };
             let mut point = RestorePoint::at_sample(vec![first], sample).ok_or(too_old)?;
@@ -209,6 +209,19 @@ fn uncertain_until(point: &RestorePoint, timeline: &[Sample], ms: u64) -> Option
     revision.filter(|revision| *revision > point.plan.revision)
 }
 
+/// Returns the time up to which a restore to `ms` includes samples; see [`Sample::precedes`].
+async fn last_sample_ms(stored: &Stored<'_>, pieces: Vec<Piece>, ms: u64) -> Result<u64, PlanError> {
+    let mut last_ms = ms;
+    for piece in pieces.iter().filter(|piece| piece.at_ms > ms) {
+        let timeline = stored.header(piece).await?.unwrap_or_default().timeline;
+        last_ms = timeline.iter().filter(|it| it.precedes(ms)).map(|it| it.at_ms).fold(last_ms, u64::max);
+        if !timeline.last().is_some_and(|sample| sample.precedes(ms)) {
+            break;
+        }
+    }
+    Ok(last_ms)
+}
+
 /// Finds the restore point `until` in `full_copies` and the incremental backups after them. The first full
 /// copy must not be newer than `until`.
 async fn from_full_copies(
@@ -218,6 +231,13 @@ async fn from_full_copies(
 ) -> Result<RestorePoint, PlanError> {
     let chain = stored.chain(full_copies).await?;
     let links = &chain.links;
+    let until = match until {
+        Until::Time(ms) => {
+            let reachable = links.iter().filter(|link| link.is_reachable).map(|link| link.piece).collect();
+            Until::Time(last_sample_ms(stored, reachable, ms).await?)
+        }
+        other => other,
+    };
     let precedes = |piece: &Piece| until.includes(piece);
     // Fall back to index 0: the caller has checked that the first full copy precedes the requested restore point.
     let n = links.iter().rposition(|link| link.is_reachable && precedes(&link.piece)).unwrap_or(0);
@@ -331,6 +351,25 @@ mod tests {
             assert_eq!(found(&bucket, Until::Revision(revision)).await, Ok(Some((revision, None))));
         }
         assert!(found(&bucket, Until::Revision(201)).await.is_err_and(|e| e.contains("up to revision 200")));
+    }
+
+    #[tokio::test]
+    async fn a_whole_second_includes_the_writes_just_before_it() {
+        let bucket = bucket();
+        put(&bucket, piece(Whole, 0, 10), true, &[(0, 10)]).await;
+        let sample = |(from_ms, at_ms, index): (u64, u64, u64)| Sample {
+            from_ms,
+            at_ms,
+            revision: index.cast_signed(),
+            index,
+        };
+        let timeline = [(14_800, 15_002, 11), (15_002, 15_400, 12), (15_400, 20_000, 20)].map(sample).into();
+        let name = piece(Changes, 10, 20).object(7);
+        let header = Header { timeline, ..Header::default() };
+        bucket.put(&name, object(&name, &header, b"").into()).await.expect("stored");
+        for (ms, revision) in [(14_999, 10), (15_000, 11), (15_001, 10), (16_000, 12)] {
+            assert_eq!(found(&bucket, Until::Time(ms)).await, Ok(Some((revision, None))), "{ms}");
+        }
     }
 
     #[tokio::test]

@@ -9,8 +9,9 @@ use pontoon_cluster::{one_line, random_id};
 use pontoon_node::meta::{META_GROUP, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
 
+use super::lifting::{self, READ_DELAY};
 use super::state::{Cluster, Primary};
-use crate::format::fence::{Fence, Ownership, ignores_conditions};
+use crate::format::fence::{Conditions, Fence, Ownership};
 
 /// The time for which one attempt to write the fence can delay a forced promotion.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -33,13 +34,48 @@ pub(super) struct Claim<'a> {
     ownership: Ownership,
     /// The time of the last successful check of the bucket.
     checked_at: Option<Instant>,
-    /// Whether the bucket ignores the condition of a conditional write; `None` until that is probed.
-    pub(super) ignores_conditions: Option<bool>,
+    /// The number of the newest record, and the time at which it was first read.
+    seen: (u64, Instant),
+    /// `None` until the bucket is probed.
+    pub(super) conditions: Option<Conditions>,
 }
 
 impl<'a> Claim<'a> {
     pub(super) fn new(cluster: &'a Cluster<'a>) -> Self {
-        Self { cluster, ownership: Ownership::default(), checked_at: None, ignores_conditions: None }
+        let seen = (0, Instant::now());
+        Self { cluster, ownership: Ownership::default(), checked_at: None, seen, conditions: None }
+    }
+
+    /// Whether the ownership log is known to have the record that the registry calls for.
+    fn is_written(&self, primary: &Primary) -> bool {
+        self.checked_at.is_some() && !self.has_other_owner() && self.due(primary).is_none()
+    }
+
+    /// Returns why the primary may still serve a group that was promoted without its confirmation, if it may.
+    pub(super) fn unfenced(&self, primary: &Primary) -> Option<&'static str> {
+        let registry = self.cluster.registry();
+        let standby = registry.standby()?;
+        // A request for all keyspaces also takes the logs.
+        let is_forced = standby.request_for_all().is_some_and(|request| request.force);
+        if !is_forced && standby.promoted.values().all(|promoted| promoted.is_lossless) {
+            None
+        } else if self.is_written(primary) {
+            (self.seen.1.elapsed() < READ_DELAY).then_some("the primary may not have read the fence yet")
+        } else {
+            Some("the fence is not in the bucket yet, so the primary may still acknowledge writes")
+        }
+    }
+
+    /// Returns why the primary may still reject the clients of a keyspace whose promotion was cancelled, if it may.
+    pub(super) fn unlifted(&self, primary: &Primary) -> Option<&'static str> {
+        if self.has_other_owner() {
+            None
+        } else if self.is_written(primary) {
+            lifting::is_unconfirmed(&self.ownership, self.seen.1.elapsed(), primary.heartbeat)
+                .then_some(lifting::UNCONFIRMED)
+        } else {
+            Some("the standby has not lifted its fence in the bucket yet")
+        }
     }
 
     /// The record that was last read.
@@ -101,14 +137,17 @@ impl<'a> Claim<'a> {
         let written = tokio::time::timeout(FENCE_TIMEOUT, self.write(primary)).await;
         written.ok().context("the bucket does not accept the fence")??;
         self.checked_at = Some(Instant::now());
+        if self.seen.0 != self.ownership.number() {
+            self.seen = (self.ownership.number(), Instant::now());
+        }
         // A probe must not delay a promotion. One that fails is repeated with the next check.
-        if self.ignores_conditions.is_none()
+        if self.conditions.is_none_or(|it| it == Conditions::Rejected)
             && self.cluster.registry().standby().is_some_and(|it| it.requests.is_empty())
         {
             let probe =
-                tokio::time::timeout(FENCE_TIMEOUT, ignores_conditions(&self.cluster.bucket, random_id()?));
-            self.ignores_conditions = probe.await.ok().and_then(Result::ok);
-            if self.ignores_conditions == Some(true) {
+                tokio::time::timeout(FENCE_TIMEOUT, Conditions::probe(&self.cluster.bucket, random_id()?));
+            self.conditions = probe.await.ok().and_then(Result::ok).or(self.conditions);
+            if self.conditions == Some(Conditions::Ignored) {
                 tracing::warn!(
                     "the bucket ignores conditional writes, so two standbys could both be promoted"
                 );
@@ -133,7 +172,12 @@ impl<'a> Claim<'a> {
                 bail!("`pontoon standby unfence` has withdrawn the promotion");
             }
             let Some(record) = self.due(&primary.borrow()) else { break };
-            if self.ownership.append(bucket, record).await? {
+            // Only a planned promotion depends on the condition: a forced one proceeds even without its fence.
+            let registry = self.cluster.registry();
+            let is_forced = registry.standby().is_some_and(|it| {
+                it.is_complete || it.requests.is_empty() || it.requests.values().any(|request| request.force)
+            });
+            if self.ownership.append(bucket, record, is_forced).await? {
                 break;
             }
         }

@@ -106,7 +106,8 @@ impl Follower<'_> {
             let deleted = self.record_moves(standby).await.and(deletions::follow(cluster, primary).await);
             // A forced promotion proceeds if the bucket does not accept its fence, but never against the ownership log.
             let may_promote = is_drained && !claim.has_other_owner() && !claim.is_revoked(standby);
-            let promoted = if may_promote { promoter.promote(standby, primary).await } else { Ok(()) };
+            let promoted =
+                if may_promote { promoter.promote(standby, primary, &claim).await } else { Ok(()) };
             self.dispatch(jobs);
             let failed = read.and(fenced).and(deleted).and(promoted).err().map(|error| one_line(&error));
             let trouble = report::publish(cluster, &mut primary.borrow_mut(), &claim, work, polled, failed);
@@ -151,7 +152,8 @@ impl Follower<'_> {
         pace.polled(heartbeat, Instant::now());
         let found_until =
             |it: Heartbeat| if is_idle { it.uploaded_ms.min(it.checked_ms) } else { it.uploaded_ms };
-        self.primary.borrow_mut().found_until_ms = heartbeat.map(found_until);
+        self.primary.borrow_mut().found_until_ms =
+            heartbeat.filter(|it| it.uploaded_ms != 0).map(found_until);
         self.locate(ARRIVAL_TIMEOUT).await.map(|()| true)
     }
 

@@ -4,6 +4,7 @@
 //! 2. Once that piece is applied, or at once if the request is forced, the registry records the keyspace as promoted. It
 //!    refuses that if the request was cancelled, so that the primary and the standby never both get the keyspace.
 //! 3. The keyspace is opened. Each step can be repeated by another leader.
+//! 4. A forced promotion is complete only once its fence is in the bucket, and the primary has had the time to read it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -15,6 +16,7 @@ use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, Promotion, RestoreCommand, 
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::DeleteKeyspaceRequest;
 
+use super::claim::Claim;
 use super::state::{Cluster, Followed, Primary, is_followed};
 use super::{logs, operators};
 use crate::format::catalogue::{Catalogue, SavedGroup};
@@ -39,11 +41,13 @@ pub(super) struct Promoter<'a> {
     requests: (BTreeMap<String, Promotion>, Instant),
     /// Whether the operators were restored after the promotion of all keyspaces.
     has_operators: bool,
+    /// What the promotion of all keyspaces has left out, once it waits only for the fence.
+    omitted: Option<Vec<String>>,
 }
 
 impl<'a> Promoter<'a> {
     pub(super) fn new(cluster: &'a Cluster<'a>) -> Self {
-        Self { cluster, requests: (BTreeMap::new(), Instant::now()), has_operators: false }
+        Self { cluster, requests: (BTreeMap::new(), Instant::now()), has_operators: false, omitted: None }
     }
 
     /// Promotes the keyspaces that are ready. `standby` must have been read before the last poll of the bucket.
@@ -51,8 +55,10 @@ impl<'a> Promoter<'a> {
         &mut self,
         standby: &Standby,
         primary: &RefCell<Primary>,
+        claim: &Claim<'_>,
     ) -> anyhow::Result<()> {
         if self.requests.0 != standby.requests {
+            self.omitted = None;
             self.requests = (standby.requests.clone(), Instant::now());
         }
         if standby.requests.is_empty() && standby.promoted.values().all(|promoted| promoted.is_open) {
@@ -74,7 +80,7 @@ impl<'a> Promoter<'a> {
         Box::pin(self.open_promoted(primary)).await?;
         let stopped = self.stopped_incoming(standby, primary).await?;
         let catalogue = self.finished_catalogue(standby, &primary.borrow(), &stopped);
-        if let Some(catalogue) = catalogue {
+        if let Some(catalogue) = catalogue.filter(|_| self.omitted.is_none()) {
             let mut omitted = Box::pin(self.promote_logs(standby, &catalogue, primary)).await?;
             omitted.extend(
                 Box::pin(self.restore_rest(catalogue)).await.context("the audit log and the operators")?,
@@ -83,6 +89,10 @@ impl<'a> Promoter<'a> {
             for group in &stopped {
                 self.discard(group).await?;
             }
+            self.omitted = Some(omitted);
+        }
+        let is_fenced = claim.unfenced(&primary.borrow()).is_none();
+        if let Some(omitted) = self.omitted.take_if(|_| is_fenced) {
             cluster.change(&RestoreCommand::complete_without(omitted)).await?;
             tracing::info!("the standby is promoted");
         }

@@ -13,6 +13,7 @@ use pontoon_proto::v1::PromotionCheck;
 use super::claim::Claim;
 use super::state::{ARRIVAL_TIMEOUT, Cluster, Followed, Primary};
 use crate::format::catalogue::SavedGroup;
+use crate::format::fence::{Conditions, REJECTS_CONDITIONS};
 use crate::format::history;
 use crate::loader::definition::difference;
 use crate::now_ms;
@@ -97,9 +98,18 @@ pub(super) fn publish(
     let registry = cluster.registry();
     let mut failures: BTreeMap<_, _> =
         cluster_obstacle(&registry, primary).map(|why| (String::new(), why)).into_iter().collect();
+    let rejects_conditions = claim.conditions == Some(Conditions::Rejected);
+    if rejects_conditions {
+        failures.entry(String::new()).or_insert_with(|| REJECTS_CONDITIONS.to_owned());
+    }
+    primary.checks += 1;
     let mut check = PromotionCheck {
+        number: primary.checks,
+        unfenced: claim.unfenced(primary).unwrap_or_default().to_owned(),
+        unlifted: claim.unlifted(primary).unwrap_or_default().to_owned(),
+        rejects_conditions,
         other_owner: claim.has_other_owner(),
-        ignores_conditions: claim.ignores_conditions == Some(true),
+        ignores_conditions: claim.conditions == Some(Conditions::Ignored),
         successor: primary.successor.clone().unwrap_or_default(),
         behind_ms: primary.found_until_ms.map(|at_ms| age_ms(at_ms).max(elapsed_ms(polled))),
         ..PromotionCheck::default()

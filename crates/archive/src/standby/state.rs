@@ -183,6 +183,8 @@ pub(super) struct Primary {
     pub(super) heartbeat: Option<Heartbeat>,
     /// Whether that heartbeat was recent when it was read.
     pub(super) is_alive: bool,
+    /// The number of checks that were published.
+    pub(super) checks: u64,
     /// The time up to which the follower has found all of the primary's writes, by the primary's clock.
     pub(super) found_until_ms: Option<u64>,
     /// The greatest group id in the first catalogue. Groups with greater ids were created while the follower ran.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use pontoon_cluster::{UsageError, keyspace_name};
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
@@ -42,7 +42,7 @@ pub(crate) enum StandbyCommand {
     /// Fence keyspaces at the primary, and serve them from this standby
     Promote(PromoteArgs),
     /// Withdraw the promotions that have not taken effect, so that the primary serves those keyspaces again
-    Cancel,
+    Cancel(CancelArgs),
     /// Let a fenced primary serve again after its standby was lost; needs only the bucket
     Unfence(UnfenceArgs),
 }
@@ -71,6 +71,14 @@ pub(crate) struct PromoteArgs {
     dry_run: bool,
 
     /// Stop waiting after this time; the promotion continues
+    #[arg(long, value_name = "D", default_value = "1m", value_parser = units::positive_duration)]
+    wait: Duration,
+}
+
+/// Arguments of `standby cancel`.
+#[derive(Args, Debug)]
+pub(crate) struct CancelArgs {
+    /// Stop waiting for the primary after this time; the promotion stays withdrawn
     #[arg(long, value_name = "D", default_value = "1m", value_parser = units::positive_duration)]
     wait: Duration,
 }
@@ -161,11 +169,13 @@ pub(crate) async fn standby(command: StandbyCommand, global: &Global) -> anyhow:
             super::standby_status::print(describe(global).await?, promotion_check(global).await, global)
         }
         StandbyCommand::Promote(args) => promote(args, global).await,
-        StandbyCommand::Cancel => {
+        StandbyCommand::Cancel(CancelArgs { wait }) => {
             let cancel = async |channel| {
                 DisasterRecoveryClient::new(channel).cancel_promotion(CancelPromotionRequest {}).await
             };
             ask_any(global, Retry::Always, cancel).await?;
+            let waited = until_clear(|check| check.unlifted, wait, global).await;
+            waited.context("the promotion is withdrawn, but the primary may still be fenced")?;
             print(describe(global).await?, BTreeMap::new(), global)
         }
         StandbyCommand::Unfence(args) => unfence(args, global).await,
@@ -180,6 +190,33 @@ async fn promotion_check(global: &Global) -> Option<PromotionCheck> {
     Some(report.promotion.unwrap_or_default())
 }
 
+/// Waits until a check that the standby has begun after this call has no `obstacle`, or until the promotion is complete.
+async fn until_clear(
+    obstacle: impl Fn(PromotionCheck) -> String,
+    wait: Duration,
+    global: &Global,
+) -> anyhow::Result<()> {
+    let (begun, mut first, mut is_noted) = (Instant::now(), None, false);
+    loop {
+        let why = match promotion_check(global).await {
+            // The check after the first one may have begun before this call. A new leader counts from 1 again.
+            Some(check) if check.number.abs_diff(*first.get_or_insert(check.number)) >= 2 => obstacle(check),
+            // A store of release 0.4 does not count its checks.
+            Some(check) if check.number == 0 && check.loading.is_empty() => return Ok(()),
+            None if describe(global).await.is_ok_and(|state| state.complete) => return Ok(()),
+            _ => "the standby has not checked the fence yet".to_owned(),
+        };
+        if why.is_empty() {
+            return Ok(());
+        } else if begun.elapsed() > wait {
+            bail!("{why}; run this again to wait for it");
+        } else if begun.elapsed() > CHECK_INTERVAL && !std::mem::replace(&mut is_noted, true) {
+            note(&format!("waiting: {why}"));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
 /// Waits until the standby could serve the keyspaces, and returns its last check. A forced promotion waits only until it is known
 /// which of them would lose data, and fails if another cluster serves them.
 async fn check(args: &PromoteArgs, global: &Global) -> anyhow::Result<PromotionCheck> {
@@ -188,6 +225,10 @@ async fn check(args: &PromoteArgs, global: &Global) -> anyhow::Result<PromotionC
         let check = promotion_check(global).await;
         if check.as_ref().is_some_and(|check| check.other_owner) {
             bail!("{OTHER_OWNER}");
+        }
+        if let Some(check) = check.as_ref().filter(|check| check.rejects_conditions && !args.force) {
+            let why = check.not_ready.get("").map_or("", String::as_str);
+            bail!("not promoted: {why}; this command has fenced nothing; add --force if the primary is lost");
         }
         if let Some(PromotionCheck { successor, .. }) = &check
             && !successor.is_empty()
@@ -353,6 +394,10 @@ async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
                 PromoteArgs { names: names.clone(), force, yes, ignore_newer_history: false, dry_run, wait };
             return Box::pin(promote(again, global)).await;
         } else if is_done {
+            if state.forced.iter().any(|name| names.contains(name)) {
+                let waited = until_clear(|check| check.unfenced, wait, global).await;
+                waited.context("this cluster serves the keyspaces, but the primary may too")?;
+            }
             // The standby may have learned since its check that the primary has opened an incoming keyspace.
             for name in left_out {
                 if state.promoted.contains(name) || state.forced.contains(name) {
@@ -387,14 +432,17 @@ async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
         if begun.elapsed() > wait {
             print(state, losses.known, global)?;
             let reports = health(global, "").await.map(|health| health.reports).unwrap_or_default();
-            let trouble =
-                reports.into_iter().find_map(|report| report.standby).map(|standby| standby.trouble);
-            let why = trouble.filter(|trouble| !trouble.is_empty()).unwrap_or_else(|| match force {
+            let report = reports.into_iter().find(|report| report.standby.is_some()).unwrap_or_default();
+            let mut reasons =
+                [report.promotion.unwrap_or_default().unfenced, report.standby.unwrap_or_default().trouble]
+                    .to_vec();
+            reasons.retain(|why| !why.is_empty());
+            let why = Some(reasons.join("; ")).filter(|why| !why.is_empty()).unwrap_or_else(|| match force {
                 true => "they are still being loaded".to_owned(),
                 false => "the primary has not confirmed its last writes".to_owned(),
             });
             let what = if pending.is_empty() {
-                "logs, operators or new keyspaces".to_owned()
+                "the fence, logs, operators or new keyspaces".to_owned()
             } else {
                 listed(&pending)
             };
@@ -420,6 +468,7 @@ async fn unfence(args: UnfenceArgs, global: &Global) -> anyhow::Result<()> {
     if !args.dry_run {
         let risk = "the primary will serve them again, without the writes that the standby has taken, and their watchers list again";
         consent::require(args.yes, risk, "the fence stays")?;
+        note("lifting the fence, and waiting for the primary");
         pontoon_archive::lift_fence(&from, Some(&fence.history), false).await?;
     }
     global.output.print(&fence, |_| {

@@ -21,7 +21,11 @@ const ISOLATED_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// No store responds, or there is no such group.
 pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<HealthResponse> {
-    let request = HealthRequest { group: group.to_owned(), ..HealthRequest::default() };
+    ask_health(global, HealthRequest { group: group.to_owned(), ..HealthRequest::default() }).await
+}
+
+/// Like [`health`], for any request.
+pub(crate) async fn ask_health(global: &Global, request: HealthRequest) -> anyhow::Result<HealthResponse> {
     let mut health = ask(global, Retry::Always, async |client| client.health(request.clone()).await).await?;
     add_isolated_stores(global, &request, &mut health).await?;
     Ok(health)

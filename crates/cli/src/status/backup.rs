@@ -7,14 +7,13 @@ use pontoon_cluster::diagnosis::is_lag_known;
 use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
 
-/// The state of the continuous backup, from the reports of the stores that responded.
+/// The state of the continuous backup.
 #[derive(Debug, Serialize)]
 pub(super) struct BackupStatus {
-    /// The latest time to which the whole cluster can be restored, in RFC 3339 and by this machine's clock.
-    /// `None` if a store without `--backup-to` leads groups.
+    /// The latest time to which the backup is known to restore the whole cluster, in RFC 3339 and by the stores' clocks.
     restorable_time: Option<String>,
-    /// The age of the oldest change that a store has yet to upload.
-    behind_ms: u64,
+    /// The age of that time.
+    behind_ms: Option<u64>,
     /// The stores that lead groups and do not upload them.
     stores_without_backup: Vec<String>,
 }
@@ -22,27 +21,31 @@ pub(super) struct BackupStatus {
 impl BackupStatus {
     /// Returns `None` if no store has a continuous backup.
     pub(super) fn new(health: &HealthResponse) -> Option<Self> {
-        let behind_ms =
-            health.reports.iter().flat_map(|report| &report.backups).map(|backup| backup.behind_ms).max()?;
+        health.reports.iter().find(|report| !report.backups.is_empty())?;
         let uncovered =
             health.reports.iter().filter(|report| report.backups.is_empty() && report.leaders > 0);
         let stores_without_backup: Vec<_> = uncovered.map(|report| report.name.clone()).collect();
-        let time = UNIX_EPOCH + Duration::from_millis(pontoon_cluster::now_ms().saturating_sub(behind_ms));
-        let restorable_time =
-            stores_without_backup.is_empty().then(|| humantime::format_rfc3339_seconds(time).to_string());
-        Some(Self { restorable_time, behind_ms, stores_without_backup })
+        let restorable_ms = health.restorable_ms.filter(|_| stores_without_backup.is_empty());
+        let now_ms = health.reports.iter().find(|it| it.store == health.store).map_or(0, |it| it.clock_ms);
+        let time = |ms| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
+        Some(Self {
+            restorable_time: restorable_ms.map(time),
+            behind_ms: restorable_ms.map(|ms| now_ms.saturating_sub(ms)),
+            stores_without_backup,
+        })
     }
 }
 
 impl fmt::Display for BackupStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.restorable_time {
-            Some(time) => {
-                write!(f, "backup: restorable up to {time} ({:.1} s behind)", self.behind_ms as f64 / 1000.0)
+        match (&self.restorable_time, self.behind_ms) {
+            (Some(time), Some(behind_ms)) => {
+                write!(f, "backup: restorable up to {time} ({:.1} s behind)", behind_ms as f64 / 1000.0)
             }
-            None => {
-                write!(f, "backup: incomplete, no --backup-to on {}", self.stores_without_backup.join(", "))
-            }
+            _ if self.stores_without_backup.is_empty() => f.write_str(
+                "backup: the restorable time is unknown until every keyspace and log has a confirmed upload",
+            ),
+            _ => write!(f, "backup: incomplete, no --backup-to on {}", self.stores_without_backup.join(", ")),
         }
     }
 }
@@ -91,28 +94,28 @@ mod tests {
 
     use super::*;
 
-    fn status(lags: &[Option<u64>]) -> Option<BackupStatus> {
-        let report = |lag: &Option<u64>| StoreHealth {
+    fn status(uploads: &[bool], restorable_ms: Option<u64>) -> Option<String> {
+        let report = |uploads: &bool| StoreHealth {
             name: "s".into(),
             leaders: 1,
-            backups: lag
-                .iter()
-                .map(|&behind_ms| FollowingBackup { behind_ms, ..FollowingBackup::default() })
-                .collect(),
+            clock_ms: 2500,
+            backups: vec![FollowingBackup::default(); (*uploads).into()],
             ..StoreHealth::default()
         };
-        BackupStatus::new(&HealthResponse {
-            reports: lags.iter().map(report).collect(),
-            ..HealthResponse::default()
-        })
+        let reports = uploads.iter().map(report).collect();
+        BackupStatus::new(&HealthResponse { reports, restorable_ms, ..HealthResponse::default() })
+            .map(|status| status.to_string())
     }
 
     #[test]
-    fn the_slowest_store_sets_the_restorable_time() {
-        assert!(status(&[None]).is_none());
-        let stalled = status(&[Some(0), Some(u64::MAX)]).expect("a backup");
-        assert_eq!(stalled.restorable_time.as_deref(), Some("1970-01-01T00:00:00Z"));
-        let partial = status(&[Some(0), None]).expect("a backup");
-        assert_eq!(partial.to_string(), "backup: incomplete, no --backup-to on s");
+    fn stores_without_a_lag_do_not_make_a_time_restorable() {
+        assert_eq!(status(&[false], None), None);
+        assert!(status(&[true], None).is_some_and(|it| it.contains("is unknown")));
+        let known = status(&[true], Some(1000));
+        assert_eq!(known.as_deref(), Some("backup: restorable up to 1970-01-01T00:00:01Z (1.5 s behind)"));
+        assert_eq!(
+            status(&[true, false], Some(1000)).as_deref(),
+            Some("backup: incomplete, no --backup-to on s")
+        );
     }
 }

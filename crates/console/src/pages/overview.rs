@@ -20,6 +20,8 @@ pub(super) struct Overview {
     stores: Vec<StoreRow>,
     keyspaces: u64,
     without_leader: u64,
+    /// The restorable time of the continuous backup, in milliseconds since 1970; `None` if it is unknown.
+    restorable_ms: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -137,6 +139,7 @@ pub(super) async fn overview(State(site): State<Site>, req: ApiRequest) -> ApiRe
         keyspaces: health.keyspaces,
         // The count of leaderless groups may include the cluster's metadata group, which is not a keyspace.
         without_leader: health.groups_without_leader.min(health.keyspaces),
+        restorable_ms: health.restorable_ms,
         problems,
         troubled_keyspaces: verdict.troubled_keyspaces().len(),
         cluster_problems: verdict.cluster,

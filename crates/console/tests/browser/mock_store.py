@@ -96,6 +96,7 @@ class World:
             {"name": "disk-low", "severity": "risk", "what": "n1 has 7 GiB left on its disk", "evidence": ["93 of 100 GiB are used"], "next": "make room", "stores": ["n1"], "groups": []},
         ]
         return {"severity": "down" if ill else None, "problems": problems if ill else [], "stores": stores,
+                "restorable_ms": None if ill else 1_798_000_000_000,
                 "keyspaces": len(self.rows), "without_leader": sum(row["state"] == "leaderless" for row in self.rows)}
 
     def trends(self, query):

@@ -1,6 +1,6 @@
 //! Metrics for the lag of continuous backups, and of a standby.
 
-use pontoon_cluster::internal::WorkKind;
+use pontoon_cluster::internal::{RestorableTime, WorkKind};
 use pontoon_kv::Engine;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
@@ -26,15 +26,15 @@ impl Collector for BackupMetrics {
         let help = "Age of the oldest change that the continuous backup lacks, over the groups that this store leads";
         let name = "backup_behind_seconds";
         ConstGauge::new(behind).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
-        let help = "Unix time up to which the continuous backup can restore all groups that this store leads";
+        let help = "Unix time up to which the continuous backup can restore all keyspaces and logs; absent if it is unknown";
         let restorable = encoder.encode_descriptor(
             "backup_restorable_timestamp_seconds",
             help,
             None,
             MetricType::Gauge,
         )?;
-        if !works.is_empty() {
-            ConstGauge::new(pontoon_cluster::now_ms() as f64 / 1000.0 - behind).encode(restorable)?;
+        if let Some(RestorableTime(Some(ms))) = self.0.works().details() {
+            ConstGauge::new(ms as f64 / 1000.0).encode(restorable)?;
         }
         let help = "1 while the continuous backup is failing; the log and `pontoon status` give the reason";
         let fails = ConstGauge::new(f64::from(fails));

@@ -3,6 +3,7 @@
 
 mod contents;
 mod full_copy;
+pub(crate) mod gate;
 mod joined;
 mod keyspace;
 mod live_keys;

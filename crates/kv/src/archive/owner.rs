@@ -13,6 +13,7 @@ use pontoon_proto::etcdserverpb::AlarmRequest;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::v1::{MoveState, UnfinishedRestore};
 
+use super::gate::FenceGate;
 use crate::auth::{Caller, ROOT};
 use crate::command::{Command, RestoreStep, of_caller};
 use crate::engine::Engine;
@@ -29,6 +30,13 @@ pub(crate) fn term_base_now() -> u64 {
 }
 
 impl Engine {
+    /// The gate that every client of a keyspace or a log must pass.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fence_gate(&self) -> &FenceGate {
+        &self.tables().fence_gate
+    }
+
     /// Records whether the ownership log fences all keyspaces of the cluster, including future ones.
     #[doc(hidden)]
     pub fn set_taken_over(&self, is_taken_over: bool) {
@@ -44,6 +52,12 @@ impl Engine {
 }
 
 impl Keyspace {
+    /// Waits at the store's [`FenceGate`].
+    pub(crate) async fn pass_fence_gate(&self) -> Result<(), tonic::Status> {
+        let is_stopped = || self.control().ownership(false) != Ownership::Serving;
+        self.tables.fence_gate.pass(self.group(), is_stopped).await
+    }
+
     /// The ownership state, by the locally applied state. `is_announced` tells whether the registry records a source for the
     /// keyspace. That record stays for ever, so that a replica which lags behind a load never serves its blank state.
     #[doc(hidden)]

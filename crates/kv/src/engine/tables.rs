@@ -12,6 +12,7 @@ use pontoon_measure::works::Works;
 use pontoon_platform::fs::File;
 use pontoon_raft_core::types::GroupId;
 
+use crate::archive::gate::FenceGate;
 use crate::check::Limits;
 use crate::db::{self, Batch, Database, Snapshot, Survey, Table, is_page_error};
 use crate::engine::creation::Creation;
@@ -95,6 +96,7 @@ pub(crate) struct Tables {
     pub(crate) works: Works,
     /// Whether a standby has fenced all keyspaces of the cluster.
     pub(crate) is_taken_over: AtomicBool,
+    pub(crate) fence_gate: FenceGate,
     pub(crate) low_priority: LowPriority,
     /// The periodic progress notifications that were skipped under overload.
     pub(crate) skipped_progress: AtomicU64,
@@ -137,6 +139,7 @@ impl Tables {
             dir: dir.into(),
             works: Works::default(),
             is_taken_over: AtomicBool::new(false),
+            fence_gate: FenceGate::default(),
             low_priority: LowPriority::default(),
             skipped_progress: AtomicU64::new(0),
             default_limits: OnceLock::new(),

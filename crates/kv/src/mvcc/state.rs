@@ -43,7 +43,7 @@ use recent::Recent;
 
 /// One keyspace's state on this store. Reads see the locally applied state; reads and writes never block each other.
 pub struct Keyspace {
-    tables: Arc<Tables>,
+    pub(crate) tables: Arc<Tables>,
     group: GroupId,
     pub(crate) physical: Arc<CompactionProgress>,
     view: Arc<StableView>,

@@ -186,6 +186,7 @@ impl<C: Consensus> EtcdServices<C> {
         shown: &Credentials,
         id: i64,
     ) -> Result<(), Status> {
+        keyspace.pass_fence_gate().await?;
         super::session::check_serves(&keyspace.control())?;
         if !keyspace.control().auth.is_enabled() {
             return Ok(());

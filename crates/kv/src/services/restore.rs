@@ -188,6 +188,8 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         if step.id & MOVE_FENCE == 0 {
             return Err(Status::invalid_argument("pontoon: the id of a move has its highest bit set"));
         }
+        // A keyspace that a standby has taken over must not move to a third cluster.
+        keyspace.pass_fence_gate().await?;
         // A keyspace that is taken back by force may have clients that the other cluster has served.
         if step.raise_by > 0 && keyspace.move_state().fence == step.id {
             self.raise_term(&keyspace, term_base_now()).await?;

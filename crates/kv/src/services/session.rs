@@ -259,6 +259,7 @@ impl<C: Consensus> EtcdServices<C> {
         metadata: &HeaderMap,
         extensions: &Extensions,
     ) -> Result<Result<Caller, EtcdError>, Status> {
+        keyspace.pass_fence_gate().await?;
         if needs_leader(metadata) {
             self.has_leader(keyspace).await?;
         }

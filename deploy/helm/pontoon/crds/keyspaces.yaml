@@ -204,7 +204,7 @@ spec:
                           message: prefix is immutable
                         - { rule: self.withoutUsers == oldSelf.withoutUsers, message: withoutUsers is immutable }
                         - { rule: self.cutOver || !oldSelf.cutOver, message: a cut-over cannot be taken back }
-                        - { rule: "!(has(self.prefix) && self.fence)", message: a fence would stop the etcd's other tenants too }
+                        - { rule: "!(has(self.prefix) && has(self.fence) && self.fence)", message: a fence would stop the etcd's other tenants too }
                       properties:
                         endpoints:
                           description: The members' client URLs, such as https://etcd.team.svc:2379.
@@ -221,10 +221,10 @@ spec:
                           description: Set this once the etcd's clients have stopped writing. The keyspace then opens and gets its Secret.
                           type: boolean
                           default: false
-                        fence: { type: boolean, default: false, description: Make the etcd refuse puts from the cut-over on. }
+                        fence: { type: boolean, description: Make the etcd refuse puts from the cut-over on. The default is true without a prefix. }
                         quietFor:
                           <<: *duration
-                          description: The time without writes that the cut-over waits for. The default is 15s, or 1s with a fence.
+                          description: The time without writes that the cut-over waits for. The default is 1s, or 15s without a fence.
             status:
               type: object
               properties:

@@ -10,12 +10,15 @@ use std::time::Duration;
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_measure::works::Work;
 use pontoon_node::meta::{META_GROUP, Registry};
+use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use tokio::sync::mpsc;
 
-use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedError};
+use super::coverage::Catalogued;
+use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedCatalogued, SharedError};
 use crate::compat;
 use crate::format::catalogue::{Catalogue, Extras, GoneGroup};
+use crate::format::timeline::next_second_ms;
 use crate::now_ms;
 
 /// The most registry versions that can wait to be uploaded as catalogues (backup manifests). Changes made
@@ -42,14 +45,31 @@ struct Uploaded {
     gone: Vec<GoneGroup>,
 }
 
+fn update(catalogued: &SharedCatalogued, change: impl FnOnce(&mut Catalogued)) {
+    let mut catalogued = catalogued.lock().unwrap_or_else(PoisonError::into_inner);
+    change(&mut catalogued);
+    catalogued.settle();
+}
+
 impl Archivist {
-    pub(super) async fn maintain_catalogues(&self, bucket: &Bucket, work: &Work, trouble: &SharedError) {
+    pub(super) async fn maintain_catalogues(
+        &self,
+        bucket: &Bucket,
+        work: &Work,
+        trouble: &SharedError,
+        catalogued: &SharedCatalogued,
+    ) {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
-        tokio::join!(self.observe_registry(sender), self.upload_catalogues(bucket, receiver, work, trouble));
+        tokio::join!(
+            self.observe_registry(sender, catalogued),
+            self.upload_catalogues(bucket, receiver, work, trouble, catalogued)
+        );
     }
 
-    async fn observe_registry(&self, changes: mpsc::Sender<Change>) {
+    /// Compares the registry with the last catalogue at every whole second.
+    async fn observe_registry(&self, changes: mpsc::Sender<Change>, catalogued: &SharedCatalogued) {
         let mut last: Option<(Arc<Registry>, (Catalogue, Extras))> = None;
+        let (mut watched, mut changed_ms, mut due_ms) = (self.registry.clone(), 0, 0);
         while let Ok(slot) = changes.reserve().await {
             // A new leader may not have applied the latest registry entries yet, so it first waits for a read
             // barrier.
@@ -60,20 +80,36 @@ impl Archivist {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
                 continue;
             }
-            let registry = Arc::clone(&self.registry.borrow());
-            crate::clock::synchronize(&self.node, &registry);
+            crate::clock::synchronize(&self.node, &self.registry.borrow());
+            let observed_ms = now_ms();
+            let (registry, has_changed) = {
+                let current = watched.borrow_and_update();
+                (Arc::clone(&current), current.has_changed())
+            };
+            let at_ms = if has_changed || last.is_none() { now_ms() } else { changed_ms };
             if last.as_ref().is_none_or(|(known, _)| !Arc::ptr_eq(known, &registry)) {
                 let catalogue = (Catalogue::new(&registry), Extras::new(&registry));
                 if last.as_ref().is_none_or(|(_, known)| *known != catalogue) {
-                    slot.send(Change {
-                        at_ms: now_ms(),
-                        registry: Arc::clone(&registry),
-                        is_first: last.is_none(),
+                    // A restore to an earlier second would miss changes that preceded that second.
+                    let since_ms = if last.is_none() || at_ms > due_ms { at_ms } else { 0 };
+                    update(catalogued, |it| {
+                        (it.queued, it.since_ms) = (it.queued + 1, it.since_ms.max(since_ms));
                     });
+                    slot.send(Change { at_ms, registry: Arc::clone(&registry), is_first: last.is_none() });
                 }
                 last = Some((registry, catalogue));
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            update(catalogued, |it| it.observed_ms = observed_ms);
+            due_ms = next_second_ms(observed_ms);
+            let date_changes = async {
+                while in_order(watched.changed()).await.is_ok() {
+                    changed_ms = now_ms();
+                }
+                std::future::pending::<()>().await;
+            };
+            let _ =
+                tokio::time::timeout(Duration::from_millis(due_ms.saturating_sub(now_ms())), date_changes)
+                    .await;
         }
     }
 
@@ -83,6 +119,7 @@ impl Archivist {
         mut changes: mpsc::Receiver<Change>,
         work: &Work,
         trouble: &SharedError,
+        catalogued: &SharedCatalogued,
     ) {
         let report = |result: &Result<(), BucketError>| {
             *trouble.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -97,6 +134,7 @@ impl Archivist {
                 while !report(&uploaded.add(bucket, &change).await) {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
+                update(catalogued, |it| it.queued -= 1);
                 self.count_catalogue(work, change.registry.groups.keys().copied().max().unwrap_or(0));
                 newest = Some(change.registry);
             } else if !self.node.leads(META_GROUP) {

@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
-use pontoon_cluster::internal::WorkKind;
 use pontoon_kv::Keyspace;
 use pontoon_measure::works::Work;
 use pontoon_node::Need;
-use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, META_GROUP};
+use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, META_GROUP, Registry};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 
+use super::Archivist;
 use super::peers::Peers;
-use super::{Archivist, AskHealth, millis};
 use crate::continuous::source::Source;
 use crate::format::catalogue::Catalogue;
 use crate::format::fence::{Fence, Ownership};
@@ -35,26 +34,28 @@ const PROPOSALS_IN_FLIGHT_MAX: usize = 256;
 /// The most dormant (unloaded) keyspaces that are opened per poll.
 const WOKEN_MAX: usize = 500;
 
-impl Archivist {
-    /// Obeys the fences and sends heartbeats, until the future is dropped.
-    pub(super) async fn serve_standby(&self, bucket: &Bucket, work: &Work, health: &AskHealth) {
-        let peers = Peers::default();
-        // An unresponsive store delays the report, and must not delay a fence.
-        pontoon_platform::select! {
-            () = self.obey_fences(bucket, work, &peers) => {}
-            () = peers.watch(health) => {}
-        }
-    }
+/// Returns the fence that a record sets for a group. The audit log keeps working, because the operators cannot change the cluster
+/// without it.
+pub(super) fn wanted_fence(registry: &Registry, fence: &Fence, group: GroupId) -> Option<u64> {
+    let record =
+        registry.group(group).filter(|record| record.retired.is_none() && record.name != AUDIT_NAME)?;
+    fence.of(&record.name, group.0)
+}
 
-    /// Applies the bucket's fence until the future is dropped. A fence stays in force if its objects disappear.
-    async fn obey_fences(&self, bucket: &Bucket, work: &Work, peers: &Peers) {
+impl Archivist {
+    /// Applies the bucket's fence and sends heartbeats, until the future is dropped. A fence stays in force if its objects disappear.
+    pub(super) async fn obey_fences(&self, bucket: &Bucket, work: &Work, peers: &Peers) {
         let (mut ownership, mut confirmed, mut cleaned) = (Ownership::default(), 0, Instant::now());
         let mut stopped = BTreeSet::new();
         let mut writer = HeartbeatWriter::default();
         loop {
             let (known, fenced) = (ownership.current(), self.fenced_groups());
+            let read = self.engine.fence_gate().awaited_read();
             // Ignore errors of the bucket: the uploads report them.
             let is_fresh = ownership.read(bucket).await.is_ok();
+            if is_fresh {
+                self.update_gate(&ownership, read, work);
+            }
             let fence = ownership.current();
             self.engine.set_taken_over(fence.all.is_some());
             if fence.newest() > known.newest() {
@@ -80,8 +81,8 @@ impl Archivist {
             } else {
                 writer = HeartbeatWriter::default();
             }
-            tokio::time::sleep(if ownership.has_standby() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL })
-                .await;
+            let is_idle = is_fresh && !self.engine.fence_gate().has_standby();
+            tokio::time::sleep(if is_idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
 
@@ -103,7 +104,7 @@ impl Archivist {
     }
 
     /// Returns the local replicas that can be fenced. Logs can be from the cluster version 0.5.
-    fn replicas(&self) -> Vec<Source> {
+    pub(super) fn replicas(&self) -> Vec<Source> {
         let has_0_5 = self.registry.borrow().version() >= ClusterVersion::V0_5;
         let logs = if has_0_5 { self.directory.logs() } else { Vec::new() };
         self.engine
@@ -122,13 +123,7 @@ impl Archivist {
     /// was read. Only those are lifted, because another store may have applied any other one from a newer record.
     async fn apply_fence(&self, fence: &Fence, outdated: HashMap<GroupId, u64>) {
         let registry = Arc::clone(&self.registry.borrow());
-        // The audit log keeps working, because the operators cannot change the cluster without it.
-        let wanted = |group: GroupId| {
-            let record = registry
-                .group(group)
-                .filter(|record| record.retired.is_none() && record.name != AUDIT_NAME)?;
-            fence.of(&record.name, group.0)
-        };
+        let wanted = |group| wanted_fence(&registry, fence, group);
         if fence.newest().is_some() {
             let dormant = self.node.dormant_groups(GroupId(0), usize::MAX).into_iter();
             for (group, _) in dormant.filter(|(group, _)| wanted(*group).is_some()).take(WOKEN_MAX) {
@@ -199,13 +194,7 @@ impl Archivist {
             self.count_upload(work);
             confirmed = newest;
         }
-        let works = self.engine.works().list();
-        let behind = works
-            .iter()
-            .filter(|(work, _)| WorkKind::Archive.matches(&work.kind))
-            .map(|(work, _)| work.behind)
-            .max();
-        let heartbeat = peers.heartbeat(millis(behind.unwrap_or_default()), self.engine.works().details());
+        let heartbeat = peers.heartbeat(self.engine.works().details());
         writer.write(bucket, Heartbeat { fence: confirmed, ..heartbeat }, now_ms()).await.map(|()| confirmed)
     }
 }

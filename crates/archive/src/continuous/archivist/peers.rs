@@ -1,42 +1,47 @@
-//! Collects the progress of the other stores' uploads, for the heartbeats that the leader of the registry sends to a standby.
+//! Collects the progress of all stores' uploads, for the metrics and for the heartbeats that the leader of the registry sends to a
+//! standby.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use pontoon_proto::v1::{HealthResponse, StoreHealth, UploadMark};
+use pontoon_cluster::internal::RestorableTime;
+use pontoon_measure::works::Work;
+use pontoon_proto::v1::{HealthResponse, UploadMark};
 
 use super::AskHealth;
 use crate::format::heartbeat::Heartbeat;
+use crate::format::timeline::next_second_ms;
 use crate::now_ms;
 use crate::restore::keyspace::fingerprint;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The delay of a sample after a whole second, by which idle stores have confirmed that second.
+const DELAY_MS: u64 = 500;
+/// The number of seconds between the samples of a store that sends no heartbeats.
+const IDLE_SECONDS: u32 = 3;
 /// An older sample does not show that the other stores are idle.
 const SAMPLE_AGE_MAX_MS: u64 = 3000;
 
-/// The state of the other stores at one time.
+/// The state of the stores at one time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sample {
     at_ms: u64,
-    behind_ms: u64,
-    /// A hash of their upload marks; `None` if one is unknown.
+    restorable_ms: Option<u64>,
+    /// A hash of the other stores' upload marks; `None` if one is unknown.
     marks: Option<u64>,
+    /// The last record of the ownership log by which all responding stores serve; `None` if none of them tells.
+    served_record: Option<u64>,
 }
 
 impl Sample {
     fn new(at_ms: u64, health: &HealthResponse) -> Self {
-        let others = || health.reports.iter().filter(|report| report.store != health.store);
-        // A store without a backup has uploaded nothing of the groups that it leads.
-        let lag = |report: &StoreHealth| {
-            let backup = report.backups.iter().map(|backup| backup.behind_ms).max();
-            backup.unwrap_or(if report.leaders > 0 { report.up_ms } else { 0 })
-        };
+        let others = health.reports.iter().filter(|report| report.store != health.store);
         let marks: Option<Vec<_>> =
-            others().map(|report| Some(report.upload_mark?.value.to_le_bytes())).collect();
+            others.map(|report| Some(report.upload_mark?.value.to_le_bytes())).collect();
         let marks =
             marks.filter(|_| health.silent.is_empty()).map(|marks| fingerprint(&[marks.as_flattened()]));
-        Self { at_ms, behind_ms: others().map(lag).max().unwrap_or(0), marks }
+        let served_record = health.reports.iter().filter_map(|it| Some(it.fence_report?.served_record)).min();
+        Self { at_ms, restorable_ms: health.restorable_ms, marks, served_record }
     }
 }
 
@@ -47,37 +52,43 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Samples the other stores while heartbeats are sent, until the future is dropped.
-    pub(super) async fn watch(&self, health: &AskHealth) {
-        let mut idle_intervals = u32::MAX;
+    /// Samples the stores until the future is dropped.
+    pub(super) async fn watch(&self, health: &AskHealth, work: &Work) {
+        let (mut idle_seconds, mut sampled_seconds_ago) = (u32::MAX, IDLE_SECONDS);
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            // The calls of `heartbeat` are a little more than one interval apart.
-            idle_intervals = if self.is_wanted.swap(false, Ordering::Relaxed) {
+            let shifted_ms = now_ms().saturating_sub(DELAY_MS);
+            tokio::time::sleep(Duration::from_millis(next_second_ms(shifted_ms) - shifted_ms)).await;
+            // The calls of `heartbeat` are a little more than a second apart.
+            idle_seconds = if self.is_wanted.swap(false, Ordering::Relaxed) {
                 0
             } else {
-                idle_intervals.saturating_add(1)
+                idle_seconds.saturating_add(1)
             };
+            sampled_seconds_ago += 1;
+            if idle_seconds > 1 && sampled_seconds_ago < IDLE_SECONDS {
+                continue;
+            }
+            sampled_seconds_ago = 0;
             let at_ms = now_ms();
-            if idle_intervals <= 1
-                && let Some(health) = health().await
-            {
+            if let Some(health) = health().await {
+                work.details(RestorableTime(health.restorable_ms));
                 *self.sample.lock().unwrap_or_else(PoisonError::into_inner) = Sample::new(at_ms, &health);
             }
         }
     }
 
-    /// Returns the heartbeat for this store's lag and mark.
-    pub(super) fn heartbeat(&self, behind_ms: u64, own: Option<UploadMark>) -> Heartbeat {
+    /// Returns the heartbeat for this store's mark.
+    pub(super) fn heartbeat(&self, own: Option<UploadMark>) -> Heartbeat {
         self.is_wanted.store(true, Ordering::Relaxed);
-        let (sample, now_ms) = (*self.sample.lock().unwrap_or_else(PoisonError::into_inner), now_ms());
+        let sample = *self.sample.lock().unwrap_or_else(PoisonError::into_inner);
         let marks =
-            sample.marks.zip(own).filter(|_| now_ms.saturating_sub(sample.at_ms) <= SAMPLE_AGE_MAX_MS);
+            sample.marks.zip(own).filter(|_| now_ms().saturating_sub(sample.at_ms) <= SAMPLE_AGE_MAX_MS);
         Heartbeat {
-            uploaded_ms: now_ms.saturating_sub(behind_ms.max(sample.behind_ms)),
+            uploaded_ms: sample.restorable_ms.unwrap_or(0),
             mark: marks
                 .map_or(0, |(others, own)| fingerprint(&[&others.to_le_bytes(), &own.value.to_le_bytes()])),
             checked_ms: sample.at_ms,
+            served_record: sample.served_record,
             ..Heartbeat::default()
         }
     }
@@ -85,23 +96,13 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::v1::{FollowingBackup, SilentStore};
+    use pontoon_proto::v1::{SilentStore, StoreHealth};
 
     use super::*;
 
     fn store(store: u64, mark: Option<u64>) -> StoreHealth {
-        let (backups, upload_mark) = (
-            mark.iter().map(|_| FollowingBackup::default()),
-            mark.map(|value| UploadMark { value, ..UploadMark::default() }),
-        );
-        StoreHealth {
-            store,
-            leaders: 1,
-            up_ms: 9000,
-            backups: backups.collect(),
-            upload_mark,
-            ..StoreHealth::default()
-        }
+        let upload_mark = mark.map(|value| UploadMark { value, ..UploadMark::default() });
+        StoreHealth { store, upload_mark, ..StoreHealth::default() }
     }
 
     #[test]
@@ -113,14 +114,13 @@ mod tests {
                 silent: silent.to_vec(),
                 ..HealthResponse::default()
             };
-            let Sample { behind_ms, marks, .. } = Sample::new(0, &health);
-            (behind_ms, marks)
+            Sample::new(0, &health).marks
         };
-        let (_, before) = sample(&[store(1, Some(5)), store(2, Some(7))], &[]);
+        let before = sample(&[store(1, Some(5)), store(2, Some(7))], &[]);
         assert!(before.is_some());
-        assert_eq!(sample(&[store(1, Some(6)), store(2, Some(7))], &[]), (0, before));
-        assert_ne!(sample(&[store(1, Some(5)), store(2, Some(8))], &[]).1, before);
-        assert_eq!(sample(&[store(1, Some(5))], &[SilentStore::default()]), (0, None));
-        assert_eq!(sample(&[store(1, Some(5)), store(2, None)], &[]), (9000, None));
+        assert_eq!(sample(&[store(1, Some(6)), store(2, Some(7))], &[]), before);
+        assert_ne!(sample(&[store(1, Some(5)), store(2, Some(8))], &[]), before);
+        assert_eq!(sample(&[store(1, Some(5))], &[SilentStore::default()]), None);
+        assert_eq!(sample(&[store(1, Some(5)), store(2, None)], &[]), None);
     }
 }

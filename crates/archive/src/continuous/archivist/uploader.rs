@@ -5,7 +5,7 @@
 //! Large pieces are streamed concurrently, so that they do not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use pontoon_bucket::Bucket;
@@ -16,10 +16,10 @@ use pontoon_platform::task::spawn_blocking_in;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
 
+use super::coverage::Coverage;
 use super::segments::Segments;
-use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedError};
+use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedCatalogued, SharedError};
 use crate::continuous::packing::{
     Leadership, Packed, PackedBatch, Rebase, Receipt, Skipped, Slots, Task, pack,
 };
@@ -27,7 +27,7 @@ use crate::continuous::source::{Progress, Source, UploadError};
 use crate::format::envelope::Header;
 use crate::format::piece::Kind;
 use crate::format::segment::{SEGMENT_AGE_MAX, Segment};
-use crate::format::timeline::{Sample, Timeline};
+use crate::format::timeline::{Sample, Timeline, next_second_ms};
 use crate::now_ms;
 use crate::startup::{STALLED_AFTER, stalled};
 use maintenance::Maintenance;
@@ -37,6 +37,8 @@ mod maintenance;
 /// The limits on concurrent uploads of large full copies and of large incremental backups. Each upload takes
 /// up to 40 MiB of memory.
 const SLOTS: Slots = Slots { full_copies: 2, changes: 2 };
+/// The delay of a second sample, if committed entries were not applied yet at a whole second. A restore to that second includes it.
+const RESAMPLE_DELAY: Duration = Duration::from_millis(10);
 
 /// A group that this store leads.
 #[derive(Debug)]
@@ -97,6 +99,10 @@ pub(super) struct Uploader<'a> {
     pending: BTreeSet<GroupId>,
     /// The time at which the positions of the changed groups were last sampled, in milliseconds since 1970.
     observed_ms: u64,
+    /// The time of the next sample.
+    next_tick: Instant,
+    coverage: Coverage,
+    catalogued: SharedCatalogued,
     jobs: JoinSet<Done>,
     slots: Slots,
     segments: Segments,
@@ -114,7 +120,8 @@ impl<'a> Uploader<'a> {
         archivist: &'a Archivist,
         bucket: Bucket,
         work: &'a Work,
-        trouble: SharedError,
+        (trouble, catalogued): (SharedError, SharedCatalogued),
+        coverage: Coverage,
         interval: Duration,
     ) -> Self {
         let (node, period) = (&archivist.node, archivist.check_period());
@@ -129,6 +136,9 @@ impl<'a> Uploader<'a> {
             changed: node.changed_groups(),
             pending: BTreeSet::new(),
             observed_ms: 0,
+            next_tick: Instant::now(),
+            coverage,
+            catalogued,
             jobs: JoinSet::new(),
             slots: SLOTS,
             segments: Segments::new(node.identity().lineage, period.min(SEGMENT_AGE_MAX)),
@@ -140,15 +150,13 @@ impl<'a> Uploader<'a> {
     }
 
     pub(super) async fn run(mut self) {
-        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL.min(self.interval));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Whether the next batch is already due, but no group had anything to upload at the last check. The
         // loop then waits for the timer tick only: `next_batch` has passed, so waiting for it would spin.
         let mut has_polled = true;
         loop {
             let is_waiting = !has_polled && self.batch_since.is_none();
             pontoon_platform::select! {
-                _ = ticks.tick() => {}
+                () = tokio::time::sleep_until(self.next_tick.into()) => {}
                 () = tokio::time::sleep_until(self.next_batch.into()), if is_waiting => {}
                 Some(done) = self.jobs.join_next() => {
                     match done {
@@ -202,11 +210,14 @@ impl<'a> Uploader<'a> {
     fn sample(&mut self) -> Vec<(Instant, GroupId, Source)> {
         let (archivist, now, mut due) = (self.archivist, Instant::now(), Vec::new());
         crate::clock::synchronize(&archivist.node, &archivist.registry.borrow());
-        let (node, from_ms) = (&archivist.node, std::mem::replace(&mut self.observed_ms, now_ms()));
-        self.pending.extend(self.changed.take().into_keys().filter(|group| *group != META_GROUP));
+        let (node, previous_ms) = (&archivist.node, std::mem::replace(&mut self.observed_ms, now_ms()));
+        let is_new_second = next_second_ms(previous_ms) <= self.observed_ms;
+        let to_next_second = Duration::from_millis(next_second_ms(self.observed_ms) - self.observed_ms);
+        self.next_tick = Instant::now() + SAMPLE_INTERVAL.min(self.interval).min(to_next_second);
+        self.coverage.tick(self.observed_ms);
+        self.pending.extend(self.changed.take().into_keys());
         for id in self.pending.clone() {
-            let Some((term, _)) = node.leadership(id).filter(|(_, leader)| *leader == Some(node.store()))
-            else {
+            let Some(term) = self.coverage.observe(id).filter(|_| id != META_GROUP) else {
                 self.groups.remove(&id);
                 self.pending.remove(&id);
                 continue;
@@ -214,7 +225,11 @@ impl<'a> Uploader<'a> {
             // If some committed entries are not applied yet, the group must stay in `pending`, because
             // nothing notifies the uploader when they are applied. Check that before reading the group's
             // state.
-            let is_applied = node.progress(id).is_some_and(|(commit, applied)| commit == applied);
+            let Some(progress) = node.progress(id) else { continue };
+            let is_applied = progress.0 == progress.1;
+            if is_new_second && !is_applied {
+                self.next_tick = self.next_tick.min(now + RESAMPLE_DELAY);
+            }
             let Some(source) = self.source(id) else { continue };
             if self.groups.get(&id).is_none_or(|group| group.term != term) {
                 self.begin_leadership(id, term, None);
@@ -223,6 +238,7 @@ impl<'a> Uploader<'a> {
             if source.is_left_out(&archivist.registry.borrow()) {
                 // Such a keyspace has no writes to lose. A standby's copy stays in this state for good.
                 (group.behind, group.trouble) = (None, None);
+                self.coverage.left_out(id);
                 continue;
             }
             if !source.is_readable() {
@@ -231,7 +247,12 @@ impl<'a> Uploader<'a> {
             // Read the applied index before the revision. If a write lands in between, the index is stale, so
             // the group merely counts as changed again in the next iteration.
             let (index, revision) = (source.moment(term).index, source.revision());
-            group.timeline.observe(Sample { from_ms, at_ms: now_ms(), revision, index });
+            let at_ms = now_ms();
+            if group.timeline.is_full() {
+                self.coverage.imprecise(at_ms);
+            }
+            let from_ms = self.coverage.sampled(id, progress, at_ms);
+            group.timeline.observe(Sample { from_ms, at_ms, revision, index });
             if group.progress.is_none() {
                 group.progress = self.maintenance.progress(id, group, revision);
                 if let Some(last) = group.progress.as_mut().and_then(|progress| progress.last.as_mut()) {
@@ -242,6 +263,7 @@ impl<'a> Uploader<'a> {
                 group.behind.get_or_insert(now);
             } else {
                 group.behind = None;
+                self.coverage.unchanged(id);
                 if !group.is_aged || group.is_copying {
                     if is_applied && group.trouble.is_none() {
                         self.pending.remove(&id);
@@ -276,17 +298,16 @@ impl<'a> Uploader<'a> {
             let header = Header { timeline, is_first: progress.is_new, ..Header::default() };
             (group.is_busy, group.needs_slot) = (true, None);
             let leadership = Leadership { group: id, number: group.leadership };
-            Some(Task { leadership, term: group.term, source, since: progress.last.clone(), rebase, header })
+            let (since, observed_ms) = (progress.last.clone(), self.coverage.reading(id));
+            Some(Task { leadership, term: group.term, source, since, rebase, header, observed_ms })
         };
         let tasks: Vec<_> = due.into_iter().filter_map(task).collect();
         if tasks.is_empty() {
             return false;
         }
-        let (began, slots, observed_ms) = (Instant::now(), self.slots, self.observed_ms);
+        let (began, slots) = (Instant::now(), self.slots);
         (self.batch_since, self.next_batch) = (Some(began), began + self.interval);
-        spawn_blocking_in(&mut self.jobs, move || {
-            Done::Packed(began, Box::new(pack(tasks, slots, observed_ms)))
-        });
+        spawn_blocking_in(&mut self.jobs, move || Done::Packed(began, Box::new(pack(tasks, slots))));
         true
     }
 
@@ -406,6 +427,7 @@ impl<'a> Uploader<'a> {
                 continue;
             }
             let Some(progress) = &mut group.progress else { continue };
+            let ends_gap = piece.kind == Kind::Whole && !progress.is_new;
             progress.record(&piece, bytes, is_hot);
             group.is_aged &= piece.kind != Kind::Whole;
             (group.retry_at, group.trouble) = (None, None);
@@ -418,6 +440,10 @@ impl<'a> Uploader<'a> {
                 // The upload has all changes up to `began`, when the group was read. So the group's backup
                 // now lags only since that time.
                 group.behind = Some(began);
+                self.coverage.uploaded(leadership.group, piece.at_ms);
+                if ends_gap {
+                    self.coverage.imprecise(piece.at_ms);
+                }
             }
         }
         if let (true, Err(error)) = (is_new_error, result) {
@@ -425,9 +451,13 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// Publishes the status of the continuous backup: the number of groups that are up to date, the lag, and
-    /// one of the current errors, if any.
-    fn report(&self) {
+    /// Publishes the status of the continuous backup: the number of groups that are up to date, the lag, the
+    /// confirmed times, and one of the current errors, if any.
+    fn report(&mut self) {
+        let catalogued = *self.catalogued.lock().unwrap_or_else(PoisonError::into_inner);
+        let (registry, knows_dormant) =
+            (Arc::clone(&self.archivist.registry.borrow()), self.maintenance.behind().is_none());
+        self.work.details(self.coverage.report(&registry, catalogued, knows_dormant));
         let pending = || self.pending.iter().filter_map(|id| self.groups.get(id));
         let behind = pending().filter_map(|group| group.behind).chain(self.maintenance.behind()).min();
         let done = self.groups.len() - pending().filter(|group| group.behind.is_some()).count();

@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
-use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
 use pontoon_proto::v1::Change;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +17,7 @@ use crate::migration::watch::position;
 /// The default time for which the etcd must get no writes before the cut-over. It is longer than the 10 s
 /// interval at which kubelets renew their leases.
 const QUIET_DEFAULT: Duration = Duration::from_secs(15);
-/// The default time for which the source etcd must get no writes before a cut-over with `--fence`. The wait
+/// The default time for which the source etcd must get no writes before a cut-over with a fence. The wait
 /// is still needed because the fence blocks only puts, not deletions.
 const QUIET_FENCED: Duration = Duration::from_secs(1);
 /// The cut-over fails if the source still gets a write this long after the cut-over began.
@@ -28,7 +27,8 @@ const WRITERS_STOP_WITHIN: Duration = Duration::from_secs(10);
 /// (the cut-over).
 #[derive(Clone, Copy, Debug)]
 pub struct CutOverOptions {
-    /// Makes the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm. It stops all tenants of a shared etcd.
+    /// Makes the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm. It is the default. An import of a
+    /// prefix ignores it, because it would stop all tenants of the etcd.
     pub fence: bool,
     /// The time for which the source etcd must get no writes before the keyspace starts serving clients.
     /// `None` means 15 s, or 1 s if `fence` is set.
@@ -40,7 +40,7 @@ pub struct CutOverOptions {
 
 impl Default for CutOverOptions {
     fn default() -> Self {
-        Self { fence: false, quiet_for: None, watch_for: Duration::from_secs(10) }
+        Self { fence: true, quiet_for: None, watch_for: Duration::from_secs(10) }
     }
 }
 
@@ -62,7 +62,7 @@ impl Follower<'_> {
     /// Waits until writes to the source etcd have stopped, and lets the keyspace serve clients. Returns the
     /// keyspace's revision, and the time from the last check for new writes until it served clients.
     pub(super) async fn cut_over(&mut self, options: CutOverOptions) -> anyhow::Result<(i64, Duration)> {
-        // Catch up before `--fence` makes the etcd refuse puts, so that writers are blocked only briefly.
+        // Catch up before the fence makes the etcd refuse puts, so that writers are blocked only briefly.
         let revision = self.source_revision().await?;
         while self.revision < revision {
             let changes = self.next_changes().await?;
@@ -79,13 +79,13 @@ impl Follower<'_> {
         self.sync_leases(false).await?;
         let fence = if options.fence { Some(self.etcd.header().await?.member_id) } else { None };
         if let Some(member) = fence {
-            self.alarm(AlarmAction::Activate, member).await.context("cannot fence the etcd")?;
+            self.etcd.alarm(AlarmAction::Activate, member).await.context("cannot fence the etcd")?;
             self.session.note("the etcd is fenced: it refuses puts until `etcdctl alarm disarm`");
         }
         let quiet = options.quiet_for.unwrap_or(if options.fence { QUIET_FENCED } else { QUIET_DEFAULT });
         let checked = match (self.wait_until_quiet(quiet).await, fence) {
             (Err(error), Some(member)) => {
-                match self.alarm(AlarmAction::Deactivate, member).await {
+                match self.etcd.alarm(AlarmAction::Deactivate, member).await {
                     Ok(()) => self.session.note("the fence is removed"),
                     Err(error) => {
                         self.session
@@ -96,7 +96,7 @@ impl Follower<'_> {
             }
             (checked, _) => checked?,
         };
-        // Do not lift `--fence` if opening the keyspace fails. The keyspace may serve clients despite the
+        // Do not lift the fence if opening the keyspace fails. The keyspace may serve clients despite the
         // error, so the source etcd must keep refusing puts.
         let revision = self.open().await.inspect_err(|_| {
             if options.fence {
@@ -110,12 +110,6 @@ impl Follower<'_> {
         ));
         self.fail_on_late_write(options.watch_for).await?;
         Ok((revision, took))
-    }
-
-    async fn alarm(&self, action: AlarmAction, member_id: u64) -> anyhow::Result<()> {
-        let request = AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
-        let mut client = MaintenanceClient::new(self.etcd.channel());
-        self.etcd.call(client.alarm(self.etcd.request(request)?)).await.map(drop)
     }
 
     /// Applies the source etcd's changes until it has had no client write for `quiet` and the keyspace has
@@ -144,9 +138,8 @@ impl Follower<'_> {
             self.apply(changes).await?;
             match write {
                 Some(write) if Instant::now() > deadline => bail!(
-                    "the etcd still gets writes ({write}), which would be lost; stop its clients{}, and run this \
+                    "the etcd still gets writes ({write}), which would be lost; stop its clients, and run this \
                      again: the keyspace {} stays unopened until then",
-                    if self.tenant.is_some() { "" } else { " or use --fence" },
                     self.name
                 ),
                 Some(_) => quiet_at = deadline_after(quiet),

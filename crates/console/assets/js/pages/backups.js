@@ -21,23 +21,24 @@ export const backups = {
   title: "Backups",
   every: 5000,
   async load(query, signal) {
-    const [{ stores }, { works }] = await Promise.all([get("overview", {}, signal), get("moves", {}, signal)]);
-    return { stores, works };
+    const [{ stores, restorable_ms }, { works }] = await Promise.all([get("overview", {}, signal), get("moves", {}, signal)]);
+    return { stores, works, restorable_ms };
   },
-  view({ stores, works }, query, context) {
+  view({ stores, works, restorable_ms }, query, context) {
     const rows = stores.flatMap((store) => (store.backups?.length ? store.backups.map((backup) => ({ store, backup })) : [{ store }]));
     const place = rows.find((row) => row.backup)?.backup.place;
     const running = works.filter((work) => work.kind !== "archive");
     return [
       heading("Backups", context.session.has_backup && !context.session.read_only && el("button", { type: "button", onclick: () => restoreKeyspace({}, context) }, "Restore a keyspace…")),
       section("Continuous backup", place
-        ? [table({
+        ? [el("p", {}, restorable_ms
+          ? `Restorable up to ${timestamp(restorable_ms)} UTC.`
+          : "The restorable time is unknown until every keyspace and log has a confirmed upload."), table({
           title: "Continuous backup", hideTitle: true, rows, key: (row) => `${row.store.id} ${row.backup?.place}`, empty: "",
           columns: [
             { name: "Store", of: (row) => link("store", { id: row.store.id }, said(row.store.name)) },
             { name: "Destination", wide: true, of: (row) => (row.backup ? said(row.backup.place) : "–") },
             { name: "State", wide: true, of: status },
-            { name: "Restorable up to (UTC)", wide: true, of: (row) => (row.backup ? timestamp(Date.now() - row.backup.behind_ms) : "–") },
             { name: "Lag", wide: true, number: true, of: (row) => span(row.backup?.behind_ms) },
           ],
         }), el("p", { class: "note" }, prose(`\`pontoon backup list ${place}\` shows the restore points, and \`pontoon backup verify ${place}\` checks them.`))]

@@ -125,6 +125,9 @@ impl Scene {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upload_that_was_stored_without_a_response_does_not_fork_the_chain() {
     let scene = Scene::new(&[]).await;
+    scene
+        .cluster
+        .run_until(0, &["status"], |it| it.is_some_and(|it| it["backup"]["restorable_time"].is_string()));
     scene.proxy.set(Fault::LostResponse);
     scene.put_and_wait(2).await;
     scene.proxy.set(Fault::Refused);

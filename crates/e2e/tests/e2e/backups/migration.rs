@@ -61,7 +61,7 @@ async fn pair_with(cluster: Cluster) -> (Cluster, Cluster, Cli) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_writer_prevents_the_cut_over() {
     let (etcd, _cluster, cli) = pair().await;
-    let import = Import::start(&cli, "copy", &etcd.endpoint(0), &["--cut-over"]);
+    let import = Import::start(&cli, "copy", &etcd.endpoint(0), &["--cut-over", "--no-fence", "--yes"]);
     let finished = tokio::task::spawn_blocking(|| import.finish());
     while !finished.is_finished() {
         etcd.put(0, "heartbeat", "alive").await;
@@ -82,8 +82,8 @@ async fn a_late_write_fails_the_import_and_the_end_of_a_lease_does_not() {
         .put(PutRequest { key: "session".into(), lease: 7, ..PutRequest::default() })
         .await
         .expect("writes");
-    let mut import =
-        Import::start(&cli, "copy", &etcd.endpoint(0), &["--cut-over", "--quiet-for=0s", "--watch-for=10m"]);
+    let flags = ["--cut-over", "--no-fence", "--yes", "--quiet-for=0s", "--watch-for=10m"];
+    let mut import = Import::start(&cli, "copy", &etcd.endpoint(0), &flags);
     import.until_it_says("is open at revision 3");
     leases.lease_revoke(LeaseRevokeRequest { id: 7 }).await.expect("ends");
     etcd.put(0, "late", "lost").await;

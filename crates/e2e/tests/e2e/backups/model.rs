@@ -207,9 +207,12 @@ async fn random_histories_restore_whatever_the_bucket_does() {
             etcd.put(0, &format!("k{}", random.below(8)), &round.to_string()).await;
         }
         if round == imported_in {
+            // An import waits until the backup has its keyspace.
+            proxy.set(Fault::None);
             cli.done(
                 &[&["keyspace", "import", "imported", "--from", &etcd.endpoint(0)][..], &AT_ONCE].concat(),
             );
+            proxy.set(fault);
         }
         if round == deleted_in {
             cli.done(&[

@@ -66,7 +66,7 @@ async fn a_fence_keeps_every_acknowledged_put() {
     }
     let (cluster, etcd, kv) = pair().await;
     let (cli, mut acknowledged) = (cluster.cli(0), 2);
-    let import = Import::start(&cli, "copy", &etcd.url, &["--cut-over", "--fence", "--watch-for=1s"]);
+    let import = Import::start(&cli, "copy", &etcd.url, &["--cut-over", "--watch-for=1s"]);
     let finished = tokio::task::spawn_blocking(|| import.finish());
     while !finished.is_finished() {
         acknowledged = put(&kv, "k").await.unwrap_or(acknowledged);

@@ -140,7 +140,8 @@ async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
     let (cli, url) = (primary.cli(0), stage.server.url("b"));
     cli.refused(&["standby", "unfence", &url], "--yes");
     cli.done(&["standby", "unfence", &url, "--yes"]);
-    assert!(until_served(&primary, "a").await > seen, "the standby's revisions are reused");
+    let revision = write(&primary, "a", "k", "served").await.expect("the command has waited for the primary");
+    assert!(revision > seen, "the standby's revisions are reused");
     assert!(resume(&primary, "a", seen).await.compact_revision > seen);
 }
 
@@ -445,7 +446,7 @@ async fn only_one_of_two_standbys_is_promoted() {
     until_followed(&other, "a", 2);
     primary.kill(0);
     standby.cli(0).done(&["standby", "promote", "a", "--force", "--yes"]);
-    other.cli(0).refused(&["standby", "promote", "a", "--force"], "another standby");
+    other.cli(0).refused(&["standby", "promote", "a", "--force", "--yes"], "another standby");
     write(&other, "a", "k", "split brain").await.expect_err("the other standby takes no writes");
 }
 

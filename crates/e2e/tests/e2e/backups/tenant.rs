@@ -62,7 +62,7 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
         &cli,
         "a",
         &from,
-        &["--prefix=/a/", "--cut-over", "--quiet-for=500ms", "--watch-for=500ms"],
+        &["--prefix=/a/", "--cut-over", "--yes", "--quiet-for=500ms", "--watch-for=500ms"],
     );
     let finished = tokio::task::spawn_blocking(|| import.finish());
     while !finished.is_finished() {
@@ -94,7 +94,7 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
     let users = AuthClient::new(channel).user_list(cli.request(AuthUserListRequest {}, "a")).await;
     assert_eq!(users.expect("users").into_inner().users, ["ann", "monitor"]);
 
-    let flags = ["--prefix=/b/", "--cut-over", "--quiet-for=0s", "--watch-for=10m"];
+    let flags = ["--prefix=/b/", "--cut-over", "--yes", "--quiet-for=0s", "--watch-for=10m"];
     let mut import = Import::start(&cli, "b", &from, &flags);
     import.until_it_says("is open at revision");
     etcd.put(0, "/a/foreign", "x").await;
@@ -117,7 +117,9 @@ async fn a_quiet_tenant_is_resumed_after_a_compaction_and_keeps_its_definition()
         etcd.put(0, "/b/busy", "x").await;
     }
     etcd.kv(0).await.compact(CompactionRequest { revision: 5, physical: true }).await.expect("compacts");
-    admin.done(&[&["keyspace", "import", "a", "--prefix=/a/", "--from", &from][..], &AT_ONCE].concat());
+    admin.done(
+        &[&["keyspace", "import", "a", "--prefix=/a/", "--yes", "--from", &from][..], &AT_ONCE].concat(),
+    );
     assert_eq!(admin.definition("a"), definition);
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     let imported = cluster.kv(0).await.range(admin.request(all, "a")).await.expect("reads").into_inner();

@@ -200,6 +200,7 @@ impl Uploader<'_> {
                 && let Some(term) = self.group(leadership).map(|group| group.term)
             {
                 self.begin_leadership(leadership.group, term, Some(Progress::default()));
+                self.coverage.lost(leadership.group);
                 groups += 1;
             }
         }

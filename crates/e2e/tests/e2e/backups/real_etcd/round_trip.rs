@@ -136,7 +136,7 @@ impl Run {
         let mut model = Model::new(&source).await;
         model.write(&source, &mut self.random).await;
         model.change_user(&source, &mut self.random).await;
-        let prefix = if is_tenant { &["--prefix", TENANTS[0]][..] } else { &[] };
+        let prefix = if is_tenant { &["--prefix", TENANTS[0], "--yes"][..] } else { &[] };
         self.set_command(&[&["import", KEYSPACE, "--storage=100MiB"], prefix, &["--from"]].concat());
         // Do not wait for the import, so that the first fault hits it while it copies the initial snapshot.
         self.command = Some(self.spawn(&[]));
