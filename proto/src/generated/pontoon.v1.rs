@@ -2324,6 +2324,9 @@ pub struct HealthRequest {
     /// Report only each store's name, uptime, number of leaders and continuous backup.
     #[prost(bool, tag = "5")]
     pub backups_only: bool,
+    /// Let the store check that the bucket still has the continuous backup before it reports a restorable time.
+    #[prost(bool, tag = "230")]
+    pub check_backup: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HealthResponse {
@@ -2359,6 +2362,11 @@ pub struct HealthResponse {
     /// A lower bound on the total number of such groups.
     #[prost(uint64, tag = "9")]
     pub unwell_total: u64,
+    /// The latest time to which the continuous backup is known to restore all keyspaces and logs with every write that was
+    /// acknowledged before it, in milliseconds since 1970. It is a whole second. Absent if no such time is known, for owners, and
+    /// from stores before 0.5.0.
+    #[prost(uint64, optional, tag = "230")]
+    pub restorable_ms: ::core::option::Option<u64>,
     /// The group that the request named.
     #[prost(message, optional, tag = "10")]
     pub group: ::core::option::Option<GroupHealth>,
@@ -2550,6 +2558,12 @@ pub struct StoreHealth {
     /// Absent without a continuous backup, and from stores before 0.3.0.
     #[prost(message, optional, tag = "57")]
     pub upload_mark: ::core::option::Option<UploadMark>,
+    /// Absent until the store has found the cluster's history in the bucket, and from stores before 0.5.0.
+    #[prost(message, optional, tag = "230")]
+    pub backup_coverage: ::core::option::Option<BackupCoverage>,
+    /// Absent without a continuous backup, and from stores before 0.5.0.
+    #[prost(message, optional, tag = "231")]
+    pub fence_report: ::core::option::Option<FenceReport>,
     /// Security warnings with their remedies, one per line: an open admin API or peer port, an expiring
     /// admin token. `self_report` has them with their kinds.
     #[prost(string, tag = "27")]
@@ -2677,6 +2691,76 @@ pub struct PromotionCheck {
     /// of all keyspaces leaves them out, and does not wait for them.
     #[prost(string, repeated, tag = "20")]
     pub incoming: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Counts the standby's checks, so that a caller can wait for one that follows its request. 0 from stores before 0.5.0.
+    #[prost(uint64, tag = "230")]
+    pub number: u64,
+    /// The reason why the primary may still serve a keyspace that is promoted by force; empty if there is none.
+    #[prost(string, tag = "231")]
+    pub unfenced: ::prost::alloc::string::String,
+    /// The reason why the primary may still reject the clients of a keyspace whose promotion was cancelled; empty if there is none.
+    #[prost(string, tag = "232")]
+    pub unlifted: ::prost::alloc::string::String,
+    /// The bucket rejects every conditional write, so it takes no fence of a planned promotion.
+    #[prost(bool, tag = "233")]
+    pub rejects_conditions: bool,
+}
+/// The times for which a store has confirmed its part of the continuous backup. All times are in milliseconds since 1970.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupCoverage {
+    /// A hash of the name of the history that the store writes.
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    /// For each whole second from `since_ms` through `until_ms`, a restore has every earlier write of the groups that the store
+    /// leads, apart from those in `tenures`. `until_ms` is 0 while one of its replicas has no leader.
+    #[prost(uint64, tag = "2")]
+    pub since_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub until_ms: u64,
+    /// The stores that lead the groups of its replicas.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub leaders: ::prost::alloc::vec::Vec<u64>,
+    /// The leaderships of this store that have begun or ended in the last seconds.
+    #[prost(message, repeated, tag = "5")]
+    pub tenures: ::prost::alloc::vec::Vec<Tenure>,
+    /// The last time at which the store found that the bucket had lost objects; 0 if it never has.
+    #[prost(uint64, tag = "6")]
+    pub lost_ms: u64,
+}
+/// One term in which a store leads a group. All times are in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Tenure {
+    #[prost(uint64, tag = "1")]
+    pub group: u64,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The store that led the previous term, or this store if there was none; 0 if it is unknown.
+    #[prost(fixed64, tag = "3")]
+    pub predecessor: u64,
+    /// A time before the election.
+    #[prost(uint64, tag = "4")]
+    pub began_ms: u64,
+    /// The time at which the store learned of a successor; 0 while it leads the group.
+    #[prost(uint64, tag = "5")]
+    pub ended_ms: u64,
+    /// The whole seconds for which this leader's uploads restore every earlier write of the group, both bounds included.
+    #[prost(uint64, tag = "6")]
+    pub since_ms: u64,
+    #[prost(uint64, tag = "7")]
+    pub until_ms: u64,
+}
+/// What a store knows of the fences of standbys.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FenceReport {
+    /// The cluster has a standby or a fence, so a store that starts serves no clients before it has read the ownership log.
+    #[prost(bool, tag = "1")]
+    pub has_standby: bool,
+    /// The store serves clients, and the last record of the ownership log that it knows fences nothing.
+    #[prost(bool, tag = "2")]
+    pub is_unfenced: bool,
+    /// The number of the last record of the ownership log by which the store serves all of its replicas that the record does not
+    /// fence.
+    #[prost(uint64, tag = "3")]
+    pub served_record: u64,
 }
 /// The progress of a store's continuous backup.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
