@@ -25,6 +25,19 @@ pub const STALE: &str = "pontoon-stale";
 /// In an UNAVAILABLE error: the change is recorded and continues, but does not hold yet. Repeating the call waits again.
 pub const PENDING: &str = "pontoon-pending";
 
+/// The value of [`PENDING`] for a change of access or of a name.
+pub const PENDING_ACCESS: &str = "access";
+
+/// In a request of the admin API: the milliseconds for which the call may wait for a pending change, before it fails with [`PENDING`].
+pub const WAIT_MS: &str = "pontoon-wait-ms";
+
+/// In a NOT_FOUND error of the admin API: the id, in decimal, of a group of that name whose deletion has not been reported as
+/// successful. Deleting that id completes it.
+pub const DELETED_ID: &str = "pontoon-deleted-id";
+
+/// In an error for another store: the access revision by which the forwarded call must be authorized.
+pub const ACCESS_REVISION: &str = "pontoon-access-revision";
+
 /// Marks a request of `pontoon explain`, which does not count as a request of the keyspace's clients.
 pub const PROBE: &str = "pontoon-probe";
 

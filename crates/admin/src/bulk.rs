@@ -12,6 +12,7 @@ use pontoon_raft_core::types::GroupId;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::groups::noun;
+use super::in_force::in_reply;
 use super::keyspaces::definition::Leniency;
 use super::{AdminService, LEADER_TIMEOUT};
 
@@ -88,7 +89,7 @@ impl AdminService {
         if let Some(outcome) = existing() {
             return Ok(outcome);
         }
-        let reply = self.register(GroupKind::Kv, &new, leniency).await?;
+        let reply = in_reply(self.register(GroupKind::Kv, &new, leniency).await)?;
         // Another caller may have created a group with this name concurrently.
         let concurrent = reply.exists.then(existing).flatten();
         Ok(concurrent.unwrap_or_else(|| outcome(&new.name, reply.group, false, reply.error)))
@@ -158,12 +159,14 @@ impl AdminService {
         retirement: Option<Retirement>,
     ) -> Result<api::KeyspaceOutcome, Status> {
         let Some(group) = self.registry().group_named(&name).map(|there| there.group) else {
-            return Ok(outcome(&name, 0, true, ""));
+            let pending = self.await_deletion(&name).await.err();
+            return Ok(outcome(&name, 0, pending.is_none(), pending.as_ref().map_or("", Status::message)));
         };
         if let Err(other) = self.check_kind(GroupKind::Kv, &name, group) {
             return Ok(outcome(&name, group, false, other.message()));
         }
-        let (reply, _) = self.delete_tenant(&name, group, retirement, true).await?;
+        let reply =
+            in_reply(self.delete_tenant(&name, group, retirement, true).await.map(|(reply, _)| reply))?;
         // Another caller may have deleted it concurrently.
         let is_gone = reply.missing && self.registry().group_named(&name).is_none();
         Ok(outcome(&name, group, is_gone, if is_gone { String::new() } else { reply.error }))

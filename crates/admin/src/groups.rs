@@ -63,12 +63,14 @@ impl AdminService {
         )))
     }
 
-    /// Returns `group`, or the id of the live group `name` if a request has left the id out.
+    /// Returns `group`, or if a request has left the id out, that of the live group `name` or of its unfinished deletion.
     pub(super) fn id_or_named(&self, kind: GroupKind, name: &str, group: u64) -> Result<u64, Status> {
         if group != 0 {
             return Ok(group);
         }
-        let named = self.registry().group_named(name).map(|named| named.group);
+        let registry = self.registry();
+        let named = registry.group_named(name).map(|named| named.group);
+        let named = named.or_else(|| registry.access().unfinished_deletion(name));
         named.ok_or_else(|| Status::not_found(format!("there is no {} {name:?}", noun(kind))))
     }
 
@@ -105,9 +107,12 @@ impl AdminService {
                 "there is no {noun} {name:?}: it is a {is}; see `pontoon {is} --help`",
                 is = self::noun(other.kind())
             ))),
-            None => Err(Status::not_found(format!(
-                "there is no {noun} {name:?}; `pontoon {noun} list` shows them"
-            ))),
+            None => {
+                let status = Status::not_found(format!(
+                    "there is no {noun} {name:?}; `pontoon {noun} list` shows them"
+                ));
+                Err(if Caller::is_owner(caller) { status } else { self.with_deleted_id(kind, name, status) })
+            }
         }
     }
 

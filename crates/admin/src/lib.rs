@@ -36,6 +36,7 @@ mod credentials;
 mod flow;
 mod groups;
 mod health;
+mod in_force;
 mod keyspaces;
 mod leadership;
 mod limits;
@@ -60,6 +61,7 @@ mod tenants;
 #[doc(hidden)]
 pub use connections::with_connections;
 pub use health::HealthFacts;
+use in_force::Effects;
 use remote::{Position, Positions};
 
 /// The timeout for a leadership change, or for a new keyspace to become ready.
@@ -227,7 +229,10 @@ impl AdminService {
     }
 
     async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
-        registry_result(change_registry(&self.node, self.with_placement(change)).await)
+        let effects = Effects::of([&change], &self.registry());
+        let propose =
+            async { registry_result(change_registry(&self.node, self.with_placement(change)).await) };
+        self.put_in_force(effects, propose).await
     }
 }
 
@@ -258,7 +263,8 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(api::quorum_recovery_server::QuorumRecoveryServer::new(admin.clone()))
         .add_service(api::store_maintenance_server::StoreMaintenanceServer::new(admin.clone()))
         .add_service(LimitsServer::new(admin));
-    let routes = Routes::from(routes.into_axum_router().layer(axum::middleware::from_fn(staleness::mark)))
+    let routes = routes.into_axum_router().layer(axum::middleware::from_fn(in_force::limit_waits));
+    let routes = Routes::from(routes.layer(axum::middleware::from_fn(staleness::mark)))
         .add_service(etcd.auth())
         .add_service(etcd.cluster())
         .add_service(pontoon_kv::Streams::new(etcd.election()))

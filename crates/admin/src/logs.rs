@@ -14,7 +14,7 @@ use futures_util::{Stream, StreamExt as _};
 use pontoon_cluster::random_entry_id;
 use pontoon_gateway::{Caller, TenantCall, TenantWork};
 use pontoon_kv::internal::log::{Conditions, Control, PinnedLog, encode_append, is_expired, pin};
-use pontoon_kv::internal::{Ownership, propose_status};
+use pontoon_kv::internal::{Authorization, Ownership, propose_status};
 use pontoon_kv::log::{Append, AppendRefused, ENTRY_BYTES_MAX, LogEntry, LogState, decode_reply};
 use pontoon_kv::{EtcdError, outcome};
 use pontoon_node::ReadError;
@@ -213,8 +213,17 @@ impl AdminService {
         tokio::time::timeout(OPEN_TIMEOUT, opened).await.ok()?
     }
 
-    async fn propose_to_log(&self, log: &LogState, command: Bytes) -> Result<Bytes, Status> {
-        self.node.propose(log.group(), command).await.map_err(|error| propose_status(&error))
+    /// Replicates a command. It takes effect only if its caller still has access then.
+    async fn propose_to_log(
+        &self,
+        log: &LogState,
+        authorization: &Authorization,
+        command: Bytes,
+    ) -> Result<Bytes, Status> {
+        let propose = |command| async move {
+            self.node.propose(log.group(), command).await.map_err(|error| propose_status(&error))
+        };
+        authorization.propose(log.gate(), command, propose).await
     }
 
     pub(super) async fn log_described(
@@ -281,12 +290,13 @@ impl AdminService {
             }
         };
         let mut call = TenantCall::admit(&request, &log, TenantWork::Write(asked.data.len())).await?;
+        let authorization = Authorization::of(request.extensions());
         self.check_log_writable(&log).await?;
         let append = Append { id, prerequisite, data: asked.data };
         let quota = self.check_append_quota(&asked.name, &log, &append).await?;
         let quota_bytes = quota.filter(|_| self.node.require(&self.registry(), ClusterVersion::V0_5).is_ok());
         let command = encode_append(&append, Conditions { since, quota_bytes });
-        let reply = call.run(self.propose_to_log(&log, command)).await?;
+        let reply = call.run(self.propose_to_log(&log, &authorization, command)).await?;
         if is_expired(&reply) {
             return Err(Status::out_of_range(
                 "the log has forgotten the ids of entries that it trimmed since the first attempt, so the entry may have \
@@ -320,8 +330,9 @@ impl AdminService {
             0 => PAGE_ENTRIES,
             most => most.min(PAGE_ENTRIES),
         };
+        let authorization = Authorization::of(request.extensions());
         let read = async {
-            self.check_log_readable(&log).await?;
+            self.check_log_readable(&log, &authorization).await?;
             read_page(Arc::clone(&log), LogIndex(asked.from), most).await
         };
         let (entries, last) = call.run(read).await?;
@@ -346,7 +357,8 @@ impl AdminService {
         };
         let call = TenantCall::admit(&request, &log, TenantWork::Stream).await?;
         // After the barrier, this replica has every entry that was acknowledged before the call, so the starting index is exact.
-        self.check_log_readable(&log).await?;
+        let authorization = Authorization::of(request.extensions());
+        self.check_log_readable(&log, &authorization).await?;
         let from = match asked.from {
             Some(from) => LogIndex(from.max(1)),
             None => log.last().borrow().next(),
@@ -354,8 +366,15 @@ impl AdminService {
         let reader = Arc::clone(&log);
         check_not_lost(&blocking(move || pin(&reader)).await?, from)?;
         let first = Ok(api::TailLogResponse { entries: Vec::new(), next: from.0 });
-        let follower =
-            Follower { last: log.last(), ended: log.ended(), control: log.control(), next: from, log, call };
+        let follower = Follower {
+            last: log.last(),
+            ended: log.ended(),
+            control: log.control(),
+            next: from,
+            log,
+            call,
+            authorization,
+        };
         let pages = futures_util::stream::try_unfold(follower, Follower::next_page);
         Ok(Response::new(futures_util::stream::iter([first]).chain(pages).boxed()))
     }
@@ -369,6 +388,7 @@ struct Follower {
     control: tokio::sync::watch::Receiver<Control>,
     next: LogIndex,
     call: TenantCall,
+    authorization: Authorization,
 }
 
 impl Follower {
@@ -387,6 +407,7 @@ impl Follower {
             },
         }
         let (entries, _) = read_page(Arc::clone(&self.log), next, PAGE_ENTRIES).await?;
+        self.authorization.confirm(self.log.gate()).await?;
         let last =
             entries.last().ok_or_else(|| outcome::internal("the last entry of a log cannot be read"))?;
         self.next = last.index.next();

@@ -79,8 +79,12 @@ impl DisasterRecovery for AdminService {
         &self,
         request: Request<api::AddRevocationsRequest>,
     ) -> Result<Response<api::AddRevocationsResponse>, Status> {
-        let api::AddRevocationsRequest { certificates, removed_access } = request.into_inner();
-        self.change_restores(RestoreCommand::revoke(certificates, removed_access)).await
+        let api::AddRevocationsRequest { mut certificates, removed_access } = request.into_inner();
+        certificates.iter_mut().for_each(|certificate| certificate.revoked = true);
+        let effects = crate::Effects::of_certificates(&certificates);
+        let revoke = self.change_restores::<()>(RestoreCommand::revoke(certificates, removed_access));
+        self.put_in_force(effects, async { revoke.await.map(|_| Default::default()) }).await?;
+        Ok(Response::new(api::AddRevocationsResponse {}))
     }
 
     async fn promote(

@@ -10,7 +10,7 @@ use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_server::Admin as _;
 use tonic::Status;
 
-use super::{AdminService, operators, registry_result};
+use super::{AdminService, Effects, operators, registry_result};
 
 /// The contents of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,9 @@ impl AdminService {
                 return Ok(refused);
             }
             if registry.version() >= ClusterVersion::V0_4 {
-                return registry_result(change_batch(&self.node, &batch).await);
+                let effects = Effects::of(changes.iter().map(|(change, _)| *change), &registry);
+                let propose = async { registry_result(change_batch(&self.node, &batch).await) };
+                return self.put_in_force(effects, propose).await;
             }
             let trial = Registry::clone(&registry).apply(&batch.to_bytes());
             if !trial.is_done() {

@@ -4,5 +4,6 @@ pub(crate) mod completion;
 pub(crate) mod connect;
 pub(crate) mod health;
 pub(crate) mod login;
+pub(crate) mod pending;
 pub(crate) mod temp_keyspaces;
 pub(crate) mod work_report;

@@ -10,7 +10,7 @@ pub use crate::operator_token::{NO_ADMIN_METADATA, token_with_id};
 pub use crate::placement::fitness::{Unfit, unfitness};
 pub use crate::placement::rejoin::begin_through as begin_rejoin_through;
 pub use crate::recovery::online::{begin_recovery, plan_recovery};
-pub use crate::registry::{catch_up, change_batch, change_control, record_positions};
+pub use crate::registry::{catch_up, change_access, change_batch, change_control, record_positions};
 pub use crate::restorable::{HistoryCheck, Restorable, RestorableTime};
 pub use crate::startup::losses::{Loss, Verdict};
 pub use crate::startup::stopped::verdict;

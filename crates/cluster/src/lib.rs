@@ -18,6 +18,7 @@
 //! | `maintenance/` | decides whether a store may stop, and grants the permit |
 //! | `diagnosis/` | derives problems from health reports |
 //! | `recovery/` | recovery from quorum loss, in a running cluster or on the directories of stopped stores |
+//! | `access.rs` | puts changes of access into force |
 //! | `upgrade.rs` | finalizes an upgrade |
 //! | `consensus.rs` | adapts the node to the consensus interface of the etcd services |
 //! | `registry.rs` | proposes registry changes to the meta group |
@@ -27,6 +28,7 @@
 //! | `work_kind.rs` | the kinds of operations in progress |
 //! | `process/` | the binary's version, exit codes, and the escaping of text for terminals |
 
+mod access;
 mod consensus;
 pub mod diagnosis;
 mod ids;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_node::meta::internal::{Batch, RecordPositions};
+use pontoon_node::meta::internal::{AccessCommand, Batch, RecordPositions};
 use pontoon_node::meta::{ControlCommand, META_GROUP, MetaReply, RestoreCommand};
 pub use pontoon_node::mover::change_registry;
 use pontoon_node::{Bytes, Node, ProposeError};
@@ -37,6 +37,14 @@ pub async fn change_restores(node: &Node, command: &RestoreCommand) -> Result<Me
 /// The proposal fails. It may still take effect.
 pub async fn change_batch(node: &Node, batch: &Batch) -> Result<MetaReply, ProposeError> {
     propose(node, batch.to_bytes()).await
+}
+
+/// Proposes a report on the progress of access changes, and returns the reply. The cluster version must be at least 0.5.
+///
+/// # Errors
+/// The proposal fails. It may still take effect.
+pub async fn change_access(node: &Node, command: &AccessCommand) -> Result<MetaReply, ProposeError> {
+    propose(node, command.to_bytes()).await
 }
 
 /// Records the positions of keyspaces that are about to give up names. The cluster version must be at least 0.5.

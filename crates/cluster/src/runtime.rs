@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 pub use self::open::{DataDir, Identity, Opened};
+use crate::access::AccessEnforcer;
 use crate::consensus::NodeConsensus;
 use crate::membership::driver::Members;
 use crate::membership::join::{AwaitedPeers, Granted, MembershipService};
@@ -356,6 +357,10 @@ impl Runtime {
             scrub_interval: settings.scrub_interval,
         };
         self.background(repairer.run());
+        let directory = Arc::clone(&self.directory);
+        let enforcer = AccessEnforcer { node: node.clone(), registry: registry.clone(), directory };
+        self.background(enforcer.clone().confirm_revisions());
+        self.background(enforcer.order_changes());
         self.background(self.surveyor.clone().complete_recoveries(registry.clone()));
         let members = Members { node: node.clone(), registry: registry.clone() };
         self.spawn(self.tasks.lasting(reconciler.run(stop.clone())));

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `access/policy.rs` | decides whether a caller may make a request, by the current registry |
 //! | `access/grant.rs` | repeats that decision for each message of the request and of its response |
+//! | `access/forwarded_grant.rs` | checks that a forwarded call was authorized after the last change of its group |
+//! | `access/freshness.rs` | brings the registry up to date for a decision |
 //! | `access/scope.rs` | restricts requests to the keyspaces that their certificate and TLS handshake allow |
 //! | `access/certificates.rs` | checks client certificates against those that keyspaces accept or have revoked |
 //! | `access/trust.rs` | gives TLS handshakes the certificates and CAs of keyspaces |
@@ -32,7 +34,9 @@ pub(crate) mod changes;
 pub(crate) mod default_keyspace;
 pub(crate) mod expiry;
 pub(crate) mod exposure;
+pub(crate) mod forwarded_grant;
 pub(crate) mod forwarded_identity;
+pub(crate) mod freshness;
 pub(crate) mod grant;
 pub(crate) mod guard;
 pub(crate) mod hosts;

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderValue, Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response};
 use pontoon_cluster::{KeyspaceDirectory, dormant};
 use pontoon_http2::internal::EncodedHead;
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, with_name};
@@ -192,7 +192,8 @@ impl Forwarder {
         Box::pin(async move { shared.serve_here(found, inner, request).await })
     }
 
-    /// Forwards a unary call whose `message` has arrived. `encoded` has its headers, from [`Upstream::encode`].
+    /// Forwards a unary call whose `message` has arrived. `encoded` has the headers of `request`, from [`Upstream::encode`], and
+    /// `own_headers`.
     ///
     /// # Errors
     /// No store has responded.
@@ -200,17 +201,14 @@ impl Forwarder {
         &self,
         upstream: &Upstream,
         request: &Request<()>,
+        own_headers: &[(HeaderName, HeaderValue)],
         encoded: &EncodedHead,
         timeout: Option<HeaderValue>,
         message: Bytes,
     ) -> Result<FastPathResponse, Status> {
-        let call = Call {
-            path: request.uri().path(),
-            encoded,
-            timeout,
-            request: ForwardedRequest::of_message(message),
-        };
-        upstream.send(&self.0, &call, None).await
+        let call =
+            Call { head: request, own_headers, timeout, request: ForwardedRequest::of_message(message) };
+        upstream.send(&self.0, &call, encoded, None).await
     }
 
     /// Returns a service that routes its requests, and serves those for local replicas by `inner`.

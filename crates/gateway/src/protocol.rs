@@ -27,6 +27,13 @@ pub(crate) fn is_diagnosis(path: &str) -> bool {
     path == SCRAPE_CALL || path.starts_with(pontoon_proto::keyspace::PATH_PREFIX)
 }
 
+/// Returns whether a call addresses a keyspace, as etcd's services and their extensions do.
+pub(crate) fn is_for_keyspace(path: &str) -> bool {
+    path.starts_with("/etcdserverpb.")
+        || path.starts_with("/v3")
+        || path.starts_with(pontoon_proto::keyspace::PATH_PREFIX)
+}
+
 pub(crate) fn is_scrape<B>(request: &Request<B>) -> bool {
     request.uri().path() == SCRAPE_CALL && request.headers().contains_key(SCRAPE_METADATA)
 }

@@ -44,6 +44,7 @@
 //! | topic | modules |
 //! |---|---|
 //! | gRPC services | `services` (one file per service), `keyspace` (selecting one), `check` (validation), `auth` |
+//! | the order of calls and changes of access | `access` |
 //! | commands and replies | `command`; `idempotency_key` and `mvcc::once` (idempotent writes) |
 //! | the state machine | `mvcc`, which lists its own modules; `log` for plain logs |
 //! | the storage engine | `db` (B+trees and their files); `engine` (keyspaces on top of them), which lists its modules |
@@ -64,6 +65,7 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod access;
 pub mod archive;
 mod auth;
 mod cause;
@@ -110,6 +112,7 @@ pub mod internal {
         pub use crate::log::internal::*;
     }
 
+    pub use crate::access::{AccessGate, Authorization, Authorizer, barrier as access_barrier};
     pub use crate::archive::gate::{FenceGate, Held};
     pub use crate::command::{RECOVERY_RAISE, recovery_raise};
     pub use crate::consensus::propose_status;

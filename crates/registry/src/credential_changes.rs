@@ -127,13 +127,15 @@ impl Registry {
             return MetaReply::refused("the audit log is for operators, and has no certificates of its own");
         }
         let mut changed = self.credentials.clone();
+        let keys: Vec<_> = records.iter().filter_map(CertificateRecord::key).collect();
         let done = records.into_iter().try_for_each(|record| {
             self.put_certificate(&mut changed, CertificateRecord { group, ..record }, from_backup)
         });
         changed.prune(group, at_ms);
         match done.and_then(|()| changed.check_limits(group)) {
             Ok(()) => {
-                self.credentials = changed;
+                let before = std::mem::replace(&mut self.credentials, changed);
+                self.certificates_changed(&before, &keys);
                 MetaReply { group, ..MetaReply::default() }
             }
             Err(refused) => refused,
@@ -205,6 +207,7 @@ impl Registry {
         }
         let token = TokenRecord { operator, sha256, made_ms: at_ms, ends_ms };
         tokens.insert(id, JoinTokenRecord { token, lineage: 0 });
+        self.next_access_revision();
         MetaReply::default()
     }
 

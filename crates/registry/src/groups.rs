@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut, Index};
 use std::sync::Arc;
 
+use super::access::AccessChanges;
 use super::control::Control;
 use super::former_names::{self, FormerNames};
 use super::group_record::{GroupRecord, ReplicaState};
@@ -49,6 +50,8 @@ pub struct Groups {
     retired_names: Pages<(String, u64), ()>,
     /// The group of each host name alias.
     aliases: Pages<String, u64>,
+    /// The revisions and the progress of access changes.
+    pub(super) access: AccessChanges,
     /// The records of restored keyspaces and of standby copies.
     pub(super) restores: Restores,
     /// The positions of released names.
@@ -66,6 +69,7 @@ impl PartialEq for Groups {
             && self.name_floors == other.name_floors
             && self.control == other.control
             && self.former_names == other.former_names
+            && self.access == other.access
     }
 }
 
@@ -161,10 +165,22 @@ impl Groups {
         names.filter_map(|((_, group), ())| self.get(group)).collect()
     }
 
+    /// Returns whether a soft-deleted group has this name.
+    #[must_use]
+    pub fn has_retired(&self, name: &str) -> bool {
+        !self.retired_from(name, |found| found == name).is_empty()
+    }
+
     /// Returns the group that has this host name alias, even if the group is soft-deleted.
     #[must_use]
     pub fn aliased(&self, host: &str) -> Option<&GroupRecord> {
         self.get(self.aliases.get(host)?)
+    }
+
+    /// Returns whether each host name alias belongs to the same group as in `other`.
+    #[must_use]
+    pub fn has_aliases_of(&self, other: &Self) -> bool {
+        self.aliases == other.aliases
     }
 
     /// Returns the host name aliases that begin with `prefix`, each with its group.
@@ -195,7 +211,10 @@ impl Groups {
             self.retired_names.insert((record.name.clone(), group), ());
         }
         for alias in record.aliases() {
-            self.aliases.insert(alias.clone(), group);
+            // An unchanged index keeps its pages, so that comparing it stays cheap.
+            if self.aliases.get(alias) != Some(&group) {
+                self.aliases.insert(alias.clone(), group);
+            }
         }
         if let Some(before) = self.records.insert(group, Arc::clone(&record)) {
             self.forget(&before, Some(&record));

@@ -2,6 +2,9 @@
 //!
 //! `pontoon-node` replicates it in the meta group (group 0), and re-exports this crate as `pontoon_node::meta`.
 
+mod access;
+mod access_changes;
+mod access_progress;
 mod backup_keys;
 mod batch;
 mod commands;
@@ -72,6 +75,8 @@ pub use version::ClusterVersion;
 
 /// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
 pub mod internal {
+    pub use super::access::{AccessChanges, PendingChange, Unreported};
+    pub use super::access_changes::AccessCommand;
     pub use super::batch::Batch;
     pub use super::control::{BackupKeys, Build, Versions};
     pub use super::former_names::SERVICE_NAMES;

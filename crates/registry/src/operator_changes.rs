@@ -175,6 +175,7 @@ impl Registry {
         }
         let before = std::mem::replace(&mut self.operators, changed);
         self.remember_removed_operators(&before);
+        self.operators_changed(&before, at_ms);
         MetaReply::default()
     }
 
@@ -206,12 +207,16 @@ impl Registry {
             return MetaReply::refused("the audit log must stay closed: it records the operators' actions");
         }
         match self.closed.binary_search(&group) {
-            Ok(at) if open => _ = self.closed.remove(at),
+            Ok(at) if open => {
+                self.closed.remove(at);
+                self.next_access_revision();
+            }
             Err(at) if !open => {
                 if let Err(refused) = self.check_guarded() {
                     return refused;
                 }
                 self.closed.insert(at, group);
+                self.access_taken(group, Vec::new());
                 // Drop the ids of permanently deleted groups.
                 let groups = &self.groups;
                 self.closed.retain(|id| groups.contains_key(id));

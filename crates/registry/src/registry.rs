@@ -76,6 +76,7 @@ impl Registry {
 
     fn insert(&mut self, group: GroupRecord) {
         self.names.insert(group.name.clone(), group.group);
+        self.name_given(&group.name, group.group);
         self.groups.restores.created(&group.name, group.group);
         self.groups.insert(group);
     }
@@ -105,6 +106,7 @@ impl Registry {
             Err(_) => return None,
             Ok(MetaCommand { change: None }) => self
                 .apply_restore_command(command)
+                .or_else(|| self.apply_access_command(command))
                 .or_else(|| self.apply_recovery_command(command))
                 .or_else(|| self.apply_control_command(command))
                 .or_else(|| self.apply_positions(command))
@@ -217,6 +219,7 @@ impl Registry {
 
     fn delete(&mut self, delete: &meta_command::DeleteGroup) -> MetaReply {
         if self.is_retired(&delete.name, delete.group) {
+            self.group_purged(delete.group);
             self.groups.remove(&delete.group);
             self.credentials.remove_group(delete.group);
             return MetaReply { group: delete.group, ..MetaReply::default() };
@@ -231,6 +234,8 @@ impl Registry {
                 delete.name, delete.group
             )),
             Some(&group) => {
+                self.name_taken(group);
+                self.group_purged(group);
                 self.names.remove(&delete.name);
                 self.groups.remove(&group);
                 self.credentials.remove_group(group);

@@ -75,8 +75,11 @@ impl Registry {
             }
             Step::Revoke(Revoke { certificates, removed_access }) => {
                 self.remember_removals(removed_access);
-                let version = self.version();
+                let (version, before) = (self.version(), self.credentials.clone());
+                let keys: Vec<_> =
+                    certificates.iter().filter_map(|it| it.key_sha256[..].try_into().ok()).collect();
                 self.credentials.revoke_everywhere(certificates, version);
+                self.certificates_changed(&before, &keys);
             }
             Step::Follow(NamedId { name, id }) => {
                 restores

@@ -35,7 +35,9 @@ impl Registry {
         };
         let at_ms = record.retired.map_or(retirement.at_ms, |before| before.at_ms);
         record.retired = Some(Retirement { at_ms, ..*retirement });
+        drop(record);
         if is_named {
+            self.name_taken(*group);
             self.names.remove(name);
         }
         MetaReply { group: *group, ..MetaReply::default() }
@@ -65,7 +67,10 @@ impl Registry {
         let was_retired = record.retired.take().is_some();
         record.name.clone_from(&name);
         drop(record);
-        self.names.insert(name, group);
+        if self.names.insert(name.clone(), group).is_none() {
+            self.next_access_revision();
+            self.name_given(&name, group);
+        }
         self.drop_conflicting_aliases(group);
         if was_retired {
             self.take_name(group, false);

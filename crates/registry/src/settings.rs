@@ -99,7 +99,8 @@ impl KeyspaceChange {
                 }
             }
         }
-        change.settings = Some(set).filter(|set| *set != unchanged);
+        let sets_aliases = update.fields.iter().any(|field| field == "settings.aliases");
+        change.settings = Some(set).filter(|set| sets_aliases || *set != unchanged);
         Ok(change)
     }
 
@@ -372,8 +373,15 @@ impl Registry {
             Ok(settings) => settings,
             Err(error) => return MetaReply::refused(error),
         };
-        let added: Vec<_> =
-            settings.aliases.iter().filter(|alias| !record.aliases().contains(alias)).collect();
+        let (added, removed): (Vec<_>, Vec<_>) = (
+            settings.aliases.iter().filter(|alias| !record.aliases().contains(alias)).collect(),
+            record.aliases().iter().filter(|alias| !settings.aliases.contains(alias)).cloned().collect(),
+        );
+        if !removed.is_empty() {
+            self.access_taken(group, removed);
+        } else if !added.is_empty() {
+            self.next_access_revision();
+        }
         for alias in added {
             self.groups.name_floors.take_alias(group, alias);
         }

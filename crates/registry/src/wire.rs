@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use prost::{DecodeError, Message as _};
 
+use super::access::{AccessChanges, StoredAccessChanges};
 use super::control::Control;
 use super::credentials::{Credentials, StoredCredentials};
 use super::former_names::{FormerNames, StoredFormerNames};
@@ -43,6 +44,8 @@ struct Rest {
     closed: Vec<u64>,
     #[prost(message, optional, tag = "40")]
     sites: Option<Sites>,
+    #[prost(message, optional, tag = "210")]
+    access: Option<StoredAccessChanges>,
     #[prost(message, optional, tag = "70")]
     restores: Option<StoredRestores>,
     #[prost(message, optional, tag = "220")]
@@ -128,6 +131,7 @@ impl Registry {
             credentials: credentials.to_stored(),
             closed: closed.clone(),
             sites: sites.in_use.then(|| sites.clone()),
+            access: groups.access.to_stored(),
             restores: groups.restores.to_stored(),
             name_floors: groups.name_floors.to_stored(),
             control: groups.control.clone(),
@@ -165,6 +169,7 @@ impl Registry {
             credentials,
             closed,
             sites,
+            access,
             restores,
             name_floors,
             control,
@@ -185,6 +190,7 @@ impl Registry {
             sites: sites.unwrap_or_default(),
             ..Self::default()
         };
+        registry.groups.access = AccessChanges::from_stored(access);
         registry.groups.restores = Restores::from_stored(restores);
         registry.groups.name_floors = NameFloors::from_stored(name_floors);
         registry.groups.control = control;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
 use pontoon_gateway::Caller;
-use pontoon_kv::internal::Ownership;
 use pontoon_kv::internal::log::{TrimOutcome, TrimReply, load_command};
+use pontoon_kv::internal::{Authorization, Ownership};
 use pontoon_kv::log::{AppendRefused, LogState};
 use pontoon_kv::outcome;
 use pontoon_node::meta::{ClusterVersion, KeyspaceChange, numeric_limits};
@@ -86,9 +86,14 @@ impl AdminService {
         });
     }
 
-    /// Waits until the local replica has everything that was acknowledged before the call, and fails unless the log serves.
-    pub(super) async fn check_log_readable(&self, log: &LogState) -> Result<(), Status> {
+    /// Waits until the local replica has everything that was acknowledged before the call, and fails unless the log serves this caller.
+    pub(super) async fn check_log_readable(
+        &self,
+        log: &LogState,
+        authorization: &Authorization,
+    ) -> Result<(), Status> {
         self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
+        authorization.confirm(log.gate()).await?;
         check_serves(self.log_ownership(log))
     }
 
@@ -154,7 +159,9 @@ impl AdminService {
     }
 
     async fn propose_load(&self, log: &LogState, request: api::LoadLogRequest) -> Result<(), Status> {
-        let reply = TrimReply::decode(self.propose_to_log(log, load_command(request)).await?);
+        let reply = TrimReply::decode(
+            self.propose_to_log(log, &Authorization::default(), load_command(request)).await?,
+        );
         match reply.map_err(|error| outcome::internal(error.to_string()))?.outcome() {
             TrimOutcome::Done => Ok(()),
             TrimOutcome::NotServed => Err(Status::failed_precondition(AppendRefused::Fenced.to_string())),

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use pontoon_gateway::{TenantCall, TenantWork};
+use pontoon_kv::internal::Authorization;
 use pontoon_kv::internal::log::{
     LogExport, PinnedLog, Remember, SNAPSHOT_BYTES_MAX, Trim, TrimOutcome, TrimReply, pin,
 };
@@ -85,18 +86,24 @@ impl AdminService {
     async fn propose_trim(
         &self,
         log: &LogState,
+        authorization: Authorization,
         command: Bytes,
         through: u64,
     ) -> Result<Response<api::TrimLogResponse>, Status> {
         self.check_log_writable(log).await?;
-        let reply = self.propose_to_log(log, command).await?;
+        let reply = self.propose_to_log(log, &authorization, command).await?;
         let reply = TrimReply::decode(reply).map_err(|error| outcome::internal(error.to_string()))?;
         response(reply, through).map(Response::new)
     }
 
     /// Returns a view of the log with everything that was acknowledged before the call. The log may be fenced.
-    async fn pin_for_backup(&self, log: Arc<LogState>) -> Result<PinnedLog, Status> {
+    async fn pin_for_backup(
+        &self,
+        log: Arc<LogState>,
+        authorization: Authorization,
+    ) -> Result<PinnedLog, Status> {
         self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
+        authorization.confirm(log.gate()).await?;
         if self.log_ownership(&log).is_incoming() {
             return Err(refused(AppendRefused::Incoming));
         }
@@ -169,7 +176,13 @@ impl Logs for AdminService {
                 let mut call = TenantCall::admit(&request, &log, work).await?;
                 let trim = Trim { through, snapshot, upload, offset, more };
                 self.check_trim_quota(&name, &log, &trim).await?;
-                call.run(self.propose_trim(&log, trim.command(), through)).await
+                call.run(self.propose_trim(
+                    &log,
+                    Authorization::of(request.extensions()),
+                    trim.command(),
+                    through,
+                ))
+                .await
             }
             LogLocation::Elsewhere(channel) => LogsClient::new(channel).trim_log(request).await,
         }
@@ -190,7 +203,7 @@ impl Logs for AdminService {
         match location {
             LogLocation::Here(log) => {
                 let mut call = TenantCall::admit(&request, &log, TenantWork::Write(command.len())).await?;
-                call.run(self.propose_trim(&log, command, 0)).await
+                call.run(self.propose_trim(&log, Authorization::of(request.extensions()), command, 0)).await
             }
             LogLocation::Elsewhere(channel) => LogsClient::new(channel).restore_trimmed_log(request).await,
         }
@@ -206,7 +219,7 @@ impl Logs for AdminService {
         let (call, log) = match self.locate_log(&name, &mut request).await? {
             LogLocation::Here(log) => {
                 let call = TenantCall::admit(&request, &log, TenantWork::Stream).await?;
-                self.check_log_readable(&log).await?;
+                self.check_log_readable(&log, &Authorization::of(request.extensions())).await?;
                 (call, blocking(move || pin(&log)).await?)
             }
             LogLocation::Elsewhere(channel) => {
@@ -233,7 +246,9 @@ impl Logs for AdminService {
     ) -> Result<Response<Self::SaveLogStream>, Status> {
         let name = request.get_ref().name.clone();
         let (id, log) = match self.locate_log(&name, &mut request).await? {
-            LogLocation::Here(log) => (log.group().0, self.pin_for_backup(log).await?),
+            LogLocation::Here(log) => {
+                (log.group().0, self.pin_for_backup(log, Authorization::of(request.extensions())).await?)
+            }
             LogLocation::Elsewhere(channel) => {
                 return Ok(LogsClient::new(channel).save_log(request).await?.map(|it| it.boxed()));
             }

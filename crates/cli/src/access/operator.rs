@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use crate::Global;
 use crate::access::login_dir::LoginDir;
+use crate::client::pending::Pending;
 use crate::connect::{Retry, Unanswered, ask_any};
 use crate::group::hex_id;
 use crate::output::{Hex, note, print_text, table};
@@ -213,7 +214,7 @@ impl<'a> PendingToken<'a> {
     /// Cleans up after the call that registers the token has failed. If a store rejected the call, deletes
     /// the token file. If no store responded, keeps the file, because the token may be valid.
     fn failed(&self, error: anyhow::Error) -> anyhow::Error {
-        let is_refused = !error.is::<Unanswered>();
+        let is_refused = !error.is::<Unanswered>() && !error.is::<Pending>();
         match self.saved_in() {
             Some(path) if is_refused => match &self.dir {
                 Some(dir) => dir.remove(),
@@ -249,14 +250,17 @@ impl<'a> PendingToken<'a> {
         let mut out = std::io::stdout();
         let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) else { return Ok(()) };
         // If this command added the first admin, only the new token can authorize the undo.
-        let with_token =
-            Global { token: Some(self.token.text().to_owned()), token_file: None, ..global.clone() };
-        let result = if undo(global).await.is_ok() || undo(&with_token).await.is_ok() {
+        let result = if undo(global).await.is_ok() || undo(&self.login(global)).await.is_ok() {
             "the change was undone; run the command again, or use --save-token FILE".to_owned()
         } else {
             format!("the change could not be undone, and the token is {}", self.token.text())
         };
         anyhow::bail!("cannot write the token to standard output: {error}; {result}")
+    }
+
+    /// Returns the settings with which a command logs in by this token.
+    fn login(&self, global: &Global) -> Global {
+        Global { token: Some(self.token.text().to_owned()), token_file: None, ..global.clone() }
     }
 
     async fn print_or_revoke(&self, text: &str, global: &Global) -> anyhow::Result<()> {
@@ -422,10 +426,18 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
         open_to_all: args.open_to_all,
     };
     // Idempotent: a retry carries the same token.
-    let answer = ask_any(global, Retry::Always, async |channel| {
-        OperatorsClient::new(channel).add_operator(request.clone()).await
-    });
-    let answer = answer.await.map_err(|error| match &pending {
+    let send = async |global: &Global| {
+        let add = async |channel| OperatorsClient::new(channel).add_operator(request.clone()).await;
+        ask_any(global, Retry::Always, add).await
+    };
+    let answer = match (send(global).await, &pending) {
+        // Once the first admin is recorded, only its token can wait for the rest.
+        (Err(error), Some(pending)) if error.is::<Pending>() && role == OperatorRole::Admin => {
+            send(&pending.login(global)).await
+        }
+        (answer, _) => answer,
+    };
+    let answer = answer.map_err(|error| match &pending {
         Some(pending) => pending.failed(error),
         None => error,
     })?;

@@ -26,6 +26,7 @@ use tonic::transport::{self, Channel};
 use tonic::{Code, Response, Status};
 
 use crate::Global;
+use crate::client::pending::{until_settled, wait_of_store};
 use crate::login::Login;
 use crate::output::note;
 
@@ -231,17 +232,23 @@ async fn ask_each<'a>(
     retry: Retry,
     call: &'a dyn Fn(StoreChannel) -> LocalBoxFuture<'a, Result<bool, Status>>,
 ) -> anyhow::Result<()> {
-    let dialer = Dialer::new(global)?;
+    let mut dialer = Dialer::new(global)?;
+    dialer.login.wait_ms = u64::try_from(wait_of_store(global.timeout).as_millis()).ok();
     let mut stale_from = None;
     let outcome = failover(&dialer, &global.endpoints, async |address, channel| {
-        let status = match tokio::time::timeout(global.timeout, call(channel)).await {
-            Ok(Ok(is_stale)) => {
+        let once = async || {
+            let answer = tokio::time::timeout(global.timeout, call(channel.clone())).await;
+            answer.unwrap_or_else(|_| {
+                Err(Status::unavailable(format!("no answer within {:?}", global.timeout)))
+            })
+        };
+        let status = match until_settled(global.timeout, once).await? {
+            Ok(is_stale) => {
                 stale_from = is_stale.then(|| address.to_string());
                 let tries_next = is_stale && retry == Retry::Always;
                 return Ok(if tries_next { Attempt::TryNext(String::new()) } else { Attempt::Done(()) });
             }
-            Ok(Err(status)) => status,
-            Err(_elapsed) => Status::unavailable(format!("no answer within {:?}", global.timeout)),
+            Err(status) => status,
         };
         if retry == Retry::Always && matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
             return Ok(Attempt::TryNext(with_cause(&dialer, &status)));

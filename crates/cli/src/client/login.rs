@@ -16,12 +16,19 @@ const READ_BY_OTHERS: u32 = 0o004;
 
 /// An interceptor that adds the operator token, if any, to each request.
 #[derive(Clone, Debug, Default)]
-pub struct Login(Option<MetadataValue<Ascii>>);
+pub struct Login {
+    token: Option<MetadataValue<Ascii>>,
+    /// The time for which a store may wait for a pending change, if the command repeats the call by itself.
+    pub(crate) wait_ms: Option<u64>,
+}
 
 impl Interceptor for Login {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
+        if let Some(token) = &self.token {
             request.metadata_mut().insert("authorization", token.clone());
+        }
+        if let Some(wait_ms) = self.wait_ms {
+            request.metadata_mut().insert(pontoon_proto::metadata::WAIT_MS, wait_ms.into());
         }
         Ok(request)
     }
@@ -49,12 +56,12 @@ impl Login {
         let value = MetadataValue::try_from(format!("Bearer {}", token.text()));
         let mut value = value.map_err(|_| UsageError::new(format!("{from} holds no token")))?;
         value.set_sensitive(true);
-        Ok(Self(Some(value)))
+        Ok(Self { token: Some(value), wait_ms: None })
     }
 
     /// The id of the token, if there is one.
     pub(crate) fn token_id(&self) -> Option<u64> {
-        let text = self.0.as_ref()?.to_str().ok()?;
+        let text = self.token.as_ref()?.to_str().ok()?;
         OperatorToken::parse(text.strip_prefix("Bearer ")?).map(|token| token.id())
     }
 }

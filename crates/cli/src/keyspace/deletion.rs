@@ -11,13 +11,14 @@ use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::{
-    DeleteLogRequest, DescribeKeyspaceRequest, DescribeKeyspaceResponse, ListRetiredRequest, RetireRequest,
-    RetireResponse, RetiredKeyspace, UndeleteRequest,
+    DeleteLogRequest, DescribeKeyspaceRequest, DescribeKeyspaceResponse, Keyspace, ListRetiredRequest,
+    RetireRequest, RetireResponse, RetiredKeyspace, UndeleteRequest,
 };
 use serde::Serialize;
-use tonic::Code;
+use tonic::{Code, Response};
 
 use crate::Global;
+use crate::client::pending::deleted_id;
 use crate::connect::{Retry, ask, ask_any};
 use crate::consent;
 use crate::group::{GroupDescription, TypedId, typed_id};
@@ -145,9 +146,14 @@ pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<
         Some(id) => id,
         None => {
             let request = DescribeKeyspaceRequest { name: name.clone() };
-            let found =
-                ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await)
-                    .await?;
+            let found = ask(global, Retry::Always, async |client| {
+                client.describe_keyspace(request.clone()).await.or_else(|status| {
+                    let keyspace =
+                        Some(Keyspace { id: deleted_id(&status).ok_or(status)?, ..Keyspace::default() });
+                    Ok(Response::new(DescribeKeyspaceResponse { keyspace, ..Default::default() }))
+                })
+            })
+            .await?;
             if !is_certain {
                 consent::have_typed(
                     &question(&name, &found, requested_grace.unwrap_or(GRACE)),

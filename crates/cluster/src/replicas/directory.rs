@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use pontoon_kv::internal::AccessGate;
 use pontoon_kv::keyspace::Directory;
 use pontoon_kv::log::LogState;
 use pontoon_kv::{Keyspace, Tenant};
@@ -263,6 +264,14 @@ impl KeyspaceDirectory {
             Some(Hosted::Kv(keyspace)) => Some(Arc::clone(keyspace)),
             _ => None,
         }
+    }
+
+    /// Reads the access gate of a group's open replica.
+    pub(crate) fn with_gate<T>(&self, group: GroupId, read: impl FnOnce(&AccessGate) -> T) -> Option<T> {
+        Some(match self.read().by_group.get(&group)?.here.as_ref()? {
+            Hosted::Kv(keyspace) => read(keyspace.gate()),
+            Hosted::Log(log) => read(log.gate()),
+        })
     }
 
     /// Returns the state of a log, if its local replica may serve requests.

@@ -206,7 +206,10 @@ impl Changes {
                     return Err(status);
                 }
             }
-            // Authorize again, because writing the `Pending` audit record may have taken seconds.
+            // Authorize again, because writing the `Pending` audit record may have taken seconds, and the registry may be stale.
+            if !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user) {
+                self.policy.freshness.before_call(head.uri().path(), changes_registry).await?;
+            }
             let decided_by = Arc::downgrade(&self.policy.registry.borrow());
             let caller = self.policy.admit(&head, right)?;
             let streams = is_long_lived(head.uri().path()) && !is_bulk;

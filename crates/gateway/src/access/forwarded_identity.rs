@@ -24,6 +24,9 @@ pub(crate) struct ForwardedIdentity {
     /// Set if the keyspace records the author of each write.
     #[prost(message, optional, tag = "4")]
     pub(crate) author: Option<ForwardedAuthor>,
+    /// The access revision by which a client's call is authorized; `None` for a store's own call, and from release 0.4.
+    #[prost(uint64, optional, tag = "210")]
+    pub(crate) access_revision: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -3,10 +3,10 @@
 //! A client may send a message long after the headers, and a watch may run for months. So authorization is
 //! checked again whenever a request message is passed to its service, and whenever a long-lived call sends a
 //! response frame. The check costs one pointer comparison while the registry is unchanged and the token has
-//! not expired.
+//! not expired. A grant is also the call's [`Authorizer`], through which the services order it with the changes of its group.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,17 +15,20 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use pontoon_cluster::now_ms;
-use pontoon_kv::keyspace::with_name;
-use pontoon_node::meta::Registry;
+use pontoon_kv::internal::Authorizer;
+use pontoon_kv::keyspace::{BoundKeyspace, DialledHost, HostMeaning, with_name};
+use pontoon_node::meta::{ClusterVersion, Registry};
 use pontoon_platform::task::in_order;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_raft_core::types::GroupId;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::hosts;
 use super::policy::Policy;
 use crate::access::callers::token_expiry_ms;
 use crate::access::recheck::{is_long_lived, takes_stream};
+use crate::protocol::is_for_keyspace;
 
 /// The gRPC message prefix: a compression flag and a length.
 pub(crate) const PREFIX_BYTES: usize = 5;
@@ -35,8 +38,11 @@ pub(crate) struct Grant {
     policy: Arc<Policy>,
     /// The request's headers, with its credentials and with the name of its keyspace.
     head: Arc<Request<()>>,
-    /// The id of the group that the keyspace's name resolved to when the request was authorized.
+    /// The id of the group that the keyspace's name resolved to when the request was authorized. `None` if the name was unknown, or
+    /// if the headers address no keyspace.
     group: Option<GroupId>,
+    /// Whether a host name alias has selected the keyspace.
+    is_by_alias: bool,
     confirmed: Mutex<Confirmed>,
     refusal: OnceLock<Status>,
 }
@@ -49,6 +55,22 @@ struct Confirmed {
     /// does not keep an old version in memory.
     registry: Weak<Registry>,
     until_ms: Option<u64>,
+    /// The access revision of that version; `None` until the cluster version is 0.5.
+    revision: Option<u64>,
+}
+
+fn access_revision(registry: &Registry) -> Option<u64> {
+    (registry.version() >= ClusterVersion::V0_5).then(|| registry.access().revision())
+}
+
+/// Returns whether a group exists and is not deleted.
+pub(super) fn is_live(registry: &Registry, group: GroupId) -> bool {
+    registry.group(group).is_some_and(|record| record.retired.is_none())
+}
+
+/// The error for a call whose keyspace or log was deleted after the call had been routed.
+pub(super) fn deleted() -> Status {
+    Status::unavailable("pontoon: this store does not serve the keyspace or log any more: it was deleted")
 }
 
 impl Grant {
@@ -62,14 +84,21 @@ impl Grant {
             (HeaderValue::from_str(name).ok(), now.group_named(name).map(|group| group.id()))
         });
         let (name, group) = named.unwrap_or_default();
+        let path = head.uri().path();
+        let group = group.filter(|_| is_for_keyspace(path) || path.starts_with("/pontoon.v1.Restore/"));
+        let is_by_alias = matches!(head.extensions().get(), Some(HostMeaning::Keyspace(_)))
+            && !head.headers().contains_key(KEYSPACE)
+            && head.extensions().get::<BoundKeyspace>().is_none();
         if let Some(name) = name {
             head.headers_mut().insert(KEYSPACE, name);
         }
-        let confirmed = Confirmed { registry, until_ms: token_expiry_ms(&now, head.headers()) };
+        let revision = registry.upgrade().and_then(|registry| access_revision(&registry));
+        let confirmed = Confirmed { registry, revision, until_ms: token_expiry_ms(&now, head.headers()) };
         Arc::new(Self {
             policy,
             head: Arc::new(head),
             group,
+            is_by_alias,
             confirmed: Mutex::new(confirmed),
             refusal: OnceLock::new(),
         })
@@ -80,7 +109,14 @@ impl Grant {
     pub(crate) fn fork(&self) -> Arc<Self> {
         let confirmed = Mutex::new(self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).clone());
         let (policy, head) = (Arc::clone(&self.policy), Arc::clone(&self.head));
-        Arc::new(Self { policy, head, group: self.group, confirmed, refusal: OnceLock::new() })
+        Arc::new(Self {
+            policy,
+            head,
+            group: self.group,
+            is_by_alias: self.is_by_alias,
+            confirmed,
+            refusal: OnceLock::new(),
+        })
     }
 
     /// The reason why a recheck of the request's authorization has failed, if one has.
@@ -90,6 +126,10 @@ impl Grant {
 
     /// Checks that the request is still authorized, and returns when its token expires. A failure is final.
     pub(super) fn check(&self) -> Result<Option<u64>, Status> {
+        self.confirm().map(|confirmed| confirmed.until_ms)
+    }
+
+    fn confirm(&self) -> Result<MutexGuard<'_, Confirmed>, Status> {
         if let Some(refusal) = self.refusal() {
             return Err(refusal.clone());
         }
@@ -97,29 +137,41 @@ impl Grant {
         let is_unchanged =
             std::ptr::eq(confirmed.registry.as_ptr(), Arc::as_ptr(&self.policy.registry.borrow()));
         if is_unchanged && confirmed.until_ms.is_none_or(|until_ms| now_ms() < until_ms) {
-            return Ok(confirmed.until_ms);
+            return Ok(confirmed);
         }
         let (registry, checked_ms) = (self.policy.registry(), now_ms());
-        // Check for a deleted private keyspace by id. The policy looks keyspaces up by name, and a deleted
-        // keyspace no longer has its name, although its replicas may still serve requests.
-        let is_deleted = |group: GroupId| {
-            registry.is_closed(group) && registry.group(group).is_none_or(|g| g.retired.is_some())
-        };
-        let is_for_keyspace = self.policy.right(self.head.uri().path()).is_none();
-        let decision = if is_for_keyspace && self.group.is_some_and(is_deleted) {
-            Err(Status::unavailable(
-                "pontoon: this store does not serve the keyspace any more: it was deleted",
-            ))
-        } else {
-            self.policy.confirm(&self.head)
-        };
+        let decision = self.check_route(&registry).and_then(|()| self.policy.confirm(&self.head));
         decision.map_err(|status| self.refusal.get_or_init(|| status).clone())?;
         // If the check passed although the token has expired, the request needs no token, because its
         // keyspace is public. So ignore an expiry in the past.
         let until_ms =
             token_expiry_ms(&registry, self.head.headers()).filter(|until_ms| *until_ms > checked_ms);
-        *confirmed = Confirmed { registry: Arc::downgrade(&registry), until_ms };
-        Ok(until_ms)
+        *confirmed =
+            Confirmed { registry: Arc::downgrade(&registry), until_ms, revision: access_revision(&registry) };
+        Ok(confirmed)
+    }
+
+    /// The name of the keyspace that the request addresses.
+    fn name(&self) -> Option<&str> {
+        self.head.headers().get(KEYSPACE)?.to_str().ok()
+    }
+
+    /// Checks that the request's name and alias still lead to its keyspace. The policy looks keyspaces up by name, but the replica of a
+    /// deleted one may still serve the request.
+    fn check_route(&self, registry: &Registry) -> Result<(), Status> {
+        let Some((group, name)) = self.group.zip(self.name()) else { return Ok(()) };
+        if registry.names.get(name) != Some(&group.0) {
+            return Err(deleted());
+        }
+        let leads_there = |DialledHost(dialled): &DialledHost| {
+            hosts::keyspace(registry, dialled.host()).as_deref() == Some(name)
+        };
+        if self.is_by_alias && !self.head.extensions().get().is_some_and(leads_there) {
+            return Err(Status::unavailable(
+                "pontoon: the dialled host name no longer leads to this keyspace",
+            ));
+        }
+        Ok(())
     }
 
     /// Waits until the request is no longer authorized.
@@ -152,6 +204,28 @@ impl Grant {
     /// Wraps a response body so that it ends when the request is no longer authorized.
     pub(crate) fn check_responses(self: Arc<Self>, body: Body) -> Body {
         Body::new(CheckedResponse { body, revoked: Some(Box::pin(Arc::clone(&self).revoked())), grant: self })
+    }
+}
+
+impl Authorizer for Grant {
+    fn check(&self, group: GroupId) -> Result<Option<u64>, Status> {
+        let revision = self.confirm()?.revision;
+        let is_meant =
+            self.group.map_or_else(|| is_live(&self.policy.registry.borrow(), group), |own| own == group);
+        if is_meant { Ok(revision) } else { Err(deleted()) }
+    }
+
+    fn revision(&self) -> u64 {
+        // A failed check leaves the revision of the last successful one.
+        drop(self.confirm());
+        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).revision.unwrap_or(0)
+    }
+
+    fn catch_up(&self, revision: u64) -> BoxFuture<'_, Result<(), Status>> {
+        Box::pin(async move {
+            self.policy.freshness.reach(revision).await?;
+            self.confirm().map(drop)
+        })
     }
 }
 

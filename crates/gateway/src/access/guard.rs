@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{Request, Response};
+use pontoon_kv::internal::Authorization;
 use pontoon_kv::keyspace::{HiddenKeyspace, names_one, with_name};
 use pontoon_kv::outcome;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
-use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::watch;
@@ -31,6 +31,8 @@ use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::access::authors;
 use crate::access::callers::{Caller, bad_token, remove_tokens, token};
 use crate::access::changes::{Changes, remote, set_caller};
+use crate::access::forwarded_grant;
+use crate::access::freshness::{CATCH_UP_TIMEOUT, POLL_INTERVAL};
 use crate::access::grant::Grant;
 use crate::access::hosts::presumes_default;
 use crate::access::policy::{LOGIN, Policy, Refusal, lacks_first_admin};
@@ -43,14 +45,9 @@ use crate::admission::Account;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::slots::Origin;
 use crate::forward::lookup::KeyspaceLookup;
-use crate::protocol::is_diagnosis;
+use crate::protocol::{is_diagnosis, is_for_keyspace};
 use crate::sender::Sender;
 use crate::telemetry::outcomes::Outcomes;
-
-/// How long requests wait for the local copy of the registry to catch up after startup. It is enough for the
-/// registry's replica to open, provided that there is a quorum.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An operator's calls of one kind to one keyspace get one audit record per store in this interval.
 const ACCESS_INTERVAL: Duration = Duration::from_secs(600);
@@ -163,8 +160,8 @@ impl Guard {
     pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
         let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let shared = Shared {
+            policy: Arc::new(Policy::new(node.clone(), registry)),
             node,
-            policy: Arc::new(Policy::new(registry)),
             lookups,
             is_current: AtomicBool::new(false),
             current: watch::Sender::new(false),
@@ -248,24 +245,7 @@ impl Shared {
 
     /// Waits for a read barrier on the registry, after which all operators are known locally.
     async fn catch_up(&self) -> Result<(), Status> {
-        let started = Instant::now();
-        let mut barrier = self.node.read_barrier(META_GROUP).await;
-        while barrier.is_err() && started.elapsed() < CATCH_UP_TIMEOUT {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            barrier = self.node.read_barrier(META_GROUP).await;
-        }
-        match barrier {
-            Ok(_) => {
-                self.set_current();
-                Ok(())
-            }
-            Err(error) => Err(outcome::mark(
-                Status::unavailable(format!(
-                    "cannot read the registry (group meta) to authorize this call: {error}; try again"
-                )),
-                outcome::NOT_EXECUTED,
-            )),
-        }
+        self.policy.freshness.catch_up().await.map(|()| self.set_current())
     }
 
     fn start_catching_up(self: &Arc<Self>) {
@@ -347,12 +327,23 @@ impl Shared {
                 self.lookups.catch_up().await?;
                 policy.admit(head, right)?
             }
+            // `changes.rs` catches up for a change, once its message has arrived.
+            Ok(caller) if !caller.name.is_empty() && self.is_first_read(head, right) => {
+                policy.freshness.before_call(head.uri().path(), false).await?;
+                policy.admit(head, right)?
+            }
             decided => decided?,
         };
         match self.without_admin.get().filter(|_| caller.name.is_empty()) {
             Some(rules) => Ok(rules.admit(head, right).await?.unwrap_or(caller)),
             None => Ok(caller),
         }
+    }
+
+    /// Returns whether a call of the admin API comes from a client, and changes no setting of the cluster.
+    fn is_first_read(&self, head: &Request<()>, right: Right) -> bool {
+        let path = head.uri().path();
+        path != METRICS && !right.changes(path) && !self.policy.comes_from_store(head)
     }
 
     /// Authorizes the headers of a request for a keyspace.
@@ -400,11 +391,6 @@ async fn retry_catch_up(shared: Weak<Shared>) {
         drop(shared);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns whether a call addresses a keyspace, as etcd's services and their extensions do.
-fn is_for_keyspace(path: &str) -> bool {
-    path.starts_with("/etcdserverpb.") || path.starts_with("/v3") || path.starts_with(PATH_PREFIX)
 }
 
 /// The error for an admin call on a listener that does not serve the admin API.
@@ -504,6 +490,9 @@ impl Guard {
         // keyspace is hidden from the caller), or if the forwarding store does the rechecks.
         let is_settled = is_hidden || policy.is_checked_elsewhere(&head);
         let grant = (!is_settled).then(|| Grant::new(Arc::clone(policy), Weak::clone(&decided_by), &head));
+        let authorization = forwarded_grant::of(head.extensions(), &policy.registry);
+        head.extensions_mut()
+            .insert(authorization.unwrap_or_else(|| Authorization(grant.clone().map(|it| it as _))));
         match caller {
             Some(caller) => set_caller(&mut head, caller),
             None if policy.registry.borrow().operators.by_name.is_empty() => {}

@@ -21,6 +21,7 @@ use super::{certificates, scope};
 use crate::access::callers::{
     Authentication, Caller, bad_token, forwarded_operator, identify, login_needed, operator_of, token,
 };
+use crate::access::freshness::Freshness;
 use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
 use crate::access::recheck::RightsWatcher;
 use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
@@ -38,6 +39,7 @@ pub(crate) const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 #[derive(Debug)]
 pub(crate) struct Policy {
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) freshness: Freshness,
     rights: RightsWatcher,
     /// The counters for refused TLS handshakes.
     pub(crate) outcomes: OnceLock<Arc<Outcomes>>,
@@ -62,8 +64,9 @@ impl From<Refusal> for Status {
 }
 
 impl Policy {
-    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
+    pub(crate) fn new(node: pontoon_node::Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
         Self {
+            freshness: Freshness { node, registry: registry.clone() },
             registry,
             rights: RightsWatcher::default(),
             outcomes: OnceLock::new(),

@@ -47,7 +47,7 @@ pub(crate) fn is_long_lived(path: &str) -> bool {
 pub(crate) struct RightsWatcher(OnceLock<watch::Receiver<()>>);
 
 impl RightsWatcher {
-    /// Returns a receiver that is notified when operators, closed (private) keyspaces or certificates change.
+    /// Returns a receiver that is notified when operators, closed (private) keyspaces, certificates or aliases change.
     /// That is rare compared with other changes of the registry.
     pub(crate) fn changes(&self, registry: &watch::Receiver<Arc<Registry>>) -> watch::Receiver<()> {
         self.0.get_or_init(|| spawn_notifier(registry.clone())).clone()
@@ -68,6 +68,7 @@ fn spawn_notifier(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiv
             let now = Arc::clone(&registry.borrow_and_update());
             if (&now.operators, &now.closed) != (&before.operators, &before.closed)
                 || now.credentials != before.credentials
+                || !now.groups.has_aliases_of(&before.groups)
             {
                 notifier.send_replace(());
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::StreamExt as _;
 use pontoon_kv::CertificateUser;
 use pontoon_kv::consensus::LeasesElsewhere;
+use pontoon_kv::internal::Authorization;
 use pontoon_kv::outcome;
 use pontoon_node::meta::Registry;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -44,7 +45,13 @@ impl LeaderLeases {
         let user = request.extensions_mut().remove().map(|CertificateUser(user)| user.to_string());
         // This store has already authorized the request for a private keyspace.
         let admitted = self.registry.borrow().is_closed(group).then_some(name);
-        request.extensions_mut().insert(ForwardedIdentity { user, admitted, ..ForwardedIdentity::default() });
+        let access_revision = Authorization::of(request.extensions()).revision();
+        request.extensions_mut().insert(ForwardedIdentity {
+            user,
+            admitted,
+            access_revision,
+            ..ForwardedIdentity::default()
+        });
         request.metadata_mut().insert(AS_LEADER, MetadataValue::from_static("1"));
         // A hop count above the maximum keeps a store without a replica from forwarding the request.
         request.metadata_mut().insert(FORWARDED, MetadataValue::from(u16::from(HOPS_MAX) + 1));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pontoon_kv::internal::Authorization;
 use pontoon_node::meta::{OperatorRole, Registry};
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_raft_core::types::StoreId;
@@ -19,7 +20,12 @@ use crate::tls::StoreDialer;
 pub struct Relay(Channels);
 
 fn attach<T>(caller: Option<&Caller>, request: &mut Request<T>) {
-    let identity = ForwardedIdentity { operator: caller.map(Into::into), ..ForwardedIdentity::default() };
+    let access_revision = Authorization::of(request.extensions()).revision();
+    let identity = ForwardedIdentity {
+        operator: caller.map(Into::into),
+        access_revision,
+        ..ForwardedIdentity::default()
+    };
     request.extensions_mut().insert(identity);
 }
 

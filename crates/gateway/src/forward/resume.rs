@@ -57,6 +57,7 @@ use super::unary::{is_transient, outdone};
 use super::upstream::{Upstream, forward};
 use super::{OPEN_TIMEOUT, POLL_INTERVAL, Route, Shared, not_open};
 use crate::access::callers::hops;
+use crate::access::forwarded_grant::{renew, required_revision};
 use crate::access::grant::trailers;
 use crate::admission::{self, Account};
 
@@ -255,6 +256,10 @@ impl Call {
     fn fail(&mut self, status: &Status) -> bool {
         self.requests.end_attempt();
         let Some(target) = self.target.take() else { return false };
+        // The replica has not failed: it only asks for a newer authorization.
+        if required_revision(status).is_some() {
+            return self.can_resume();
+        }
         // A replica that is being removed finds no leader either.
         let is_stall =
             matches!(FailureCause::of(status), Some(FailureCause::NoLeader | FailureCause::Timeout))
@@ -308,6 +313,9 @@ impl Call {
         let mut _abandoned = None;
         let mut interrupted = Instant::now();
         while let Some(target) = self.next_target(interrupted).await {
+            if let Some(revision) = failure.as_ref().and_then(required_revision) {
+                renew(self.head.extensions(), revision).await?;
+            }
             let (mut attempt, began) = (self.attempt(target), Instant::now());
             let response = tokio::select! {
                 biased;

@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use http::{HeaderValue, Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response};
 use pontoon_http2::internal::EncodedHead;
+use pontoon_kv::internal::Authorization;
 use pontoon_kv::keyspace::dialled_address;
 use pontoon_kv::{CertificateUser, ClientIdentity, FastPathResponse, outcome};
 use pontoon_proto::metadata::{
@@ -20,8 +21,10 @@ use super::request::ForwardedRequest;
 use super::response::ForwardedBody;
 use super::{Shared, not_executed, tunnel, unary};
 use crate::access::callers::{Caller, hops};
+use crate::access::forwarded_grant::{renew, required_revision};
 use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::private_keyspaces::Admitted;
+use crate::access::recheck::is_long_lived;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::{Account, SMALL_BYTES};
 use crate::protocol::deadline::TIMEOUT;
@@ -37,8 +40,9 @@ pub(crate) struct Upstream {
 
 /// A call as it goes to another store.
 pub(super) struct Call<'a> {
-    pub(super) path: &'a str,
-    pub(super) encoded: &'a EncodedHead,
+    pub(super) head: &'a Request<()>,
+    /// The headers that `head` lacks, because other calls share it.
+    pub(super) own_headers: &'a [(HeaderName, HeaderValue)],
     pub(super) timeout: Option<HeaderValue>,
     pub(super) request: ForwardedRequest,
 }
@@ -49,16 +53,20 @@ pub(super) async fn forward(
     upstream: Upstream,
     request: Request<Body>,
 ) -> Response<Body> {
-    let encoded = upstream.encode(&request);
     // Set no limit on the size of messages here, because the upstream store checks it.
     let (mut head, mut body) =
         ReceivingLayer::new(Arc::clone(&shared.pools), usize::MAX).wrap(request).into_parts();
     let (path, rejected) = (head.uri.path(), body.watch_failure());
     let is_unary = methods::at(path).is_some_and(|it| !it.streams_requests && !it.streams_responses);
     let (timeout, request) = (head.headers.remove(TIMEOUT), ForwardedRequest::new(Body::new(body), is_unary));
-    let call = Call { path, encoded: &encoded, timeout, request };
+    let head = Request::from_parts(head, ());
     upstream
-        .send(&shared, &call, Some(&rejected))
+        .send(
+            &shared,
+            &Call { head: &head, own_headers: &[], timeout, request },
+            &upstream.encode(&head),
+            Some(&rejected),
+        )
         .await
         .map_or_else(Status::into_http, FastPathResponse::into_http)
 }
@@ -89,20 +97,47 @@ impl Upstream {
             operator: extensions.get::<Caller>().map(Into::into),
             admitted: extensions.get().map(|Admitted(name)| name.clone()),
             author: extensions.get::<ClientIdentity>().map(Into::into),
+            access_revision: Authorization::of(extensions).revision(),
         };
         tunnel::encode(request.uri().path(), headers, &identity)
     }
 
-    /// Sends a call to one store after another, while that is safe. `rejected` gets the error if this store rejects its body.
+    /// Sends a call with the headers `encoded`. A unary call that comes back because access has changed is authorized and sent again.
+    /// `rejected` gets the error if this store rejects its body.
     ///
     /// # Errors
     /// The error of the last store that was tried.
     pub(super) async fn send(
         &self,
         shared: &Shared,
-        Call { path, encoded, timeout, request }: &Call<'_>,
+        call: &Call<'_>,
+        encoded: &EncodedHead,
         rejected: Option<&OnceLock<Status>>,
     ) -> Result<FastPathResponse, Status> {
+        let mut renewed = None;
+        loop {
+            let sent = self.try_each(shared, call, renewed.as_deref().unwrap_or(encoded), rejected).await;
+            // A `Lock` or `Campaign` may have joined its queue, so `resume.rs` continues it.
+            let required = sent.as_ref().err().and_then(required_revision);
+            let Some(revision) = required.filter(|_| !is_long_lived(call.head.uri().path())) else {
+                return sent;
+            };
+            renew(call.head.extensions(), revision)
+                .await
+                .map_err(|it| outcome::mark(it, outcome::NOT_EXECUTED))?;
+            renewed = Some(Box::new(self.encode(call.head).with(call.own_headers)));
+        }
+    }
+
+    /// Sends a call to one store after another, while that is safe.
+    async fn try_each(
+        &self,
+        shared: &Shared,
+        Call { head, timeout, request, .. }: &Call<'_>,
+        encoded: &EncodedHead,
+        rejected: Option<&OnceLock<Status>>,
+    ) -> Result<FastPathResponse, Status> {
+        let path = head.uri().path();
         let (began, is_unary, mut failure) = (Instant::now(), request.is_unary(), None);
         let (is_read, rejected) = (|| unary::is_read(path, request), || rejected?.get().cloned());
         for (tried, &store) in self.stores.iter().enumerate() {
@@ -130,7 +165,14 @@ impl Upstream {
                         return Ok(FastPathResponse::Message(message));
                     }
                     let response = tunnel::into_response(reply);
-                    let error = unary::transient_error(&response).filter(|error| {
+                    let error = unary::transient_error(&response);
+                    if let Some(outdated) =
+                        error.as_ref().filter(|it| is_unary && required_revision(it).is_some())
+                    {
+                        request.take_back();
+                        return Err(outdated.clone());
+                    }
+                    let error = error.filter(|error| {
                         may_leave
                             && began.elapsed() < unary::RETRIED_ERROR_AGE_MAX
                             && (unary::is_not_executed(error) || is_read())
@@ -138,7 +180,7 @@ impl Upstream {
                     let Some(error) = error else {
                         let charge = Account::current_in(&shared.pools).response_charge();
                         let response = response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)));
-                        let is_list = *path == "/etcdserverpb.KV/Range";
+                        let is_list = path == "/etcdserverpb.KV/Range";
                         let response = response
                             .map(|body| if is_list { Body::new(ForwardedList::new(body)) } else { body });
                         return Ok(FastPathResponse::Response(Box::new(response)));

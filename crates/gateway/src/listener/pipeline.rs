@@ -270,6 +270,7 @@ impl Pipeline {
             return Box::pin(self.forwarder.forward_message(
                 upstream,
                 request,
+                &own.headers,
                 extended.as_ref().unwrap_or(encoded),
                 own.timeout,
                 message,

@@ -7,6 +7,7 @@ use super::{
     FORMAT, KIND_AUTHORED, KIND_DELETE_RANGE, KIND_IDEMPOTENT, KIND_LEASE_EXPIRE, KIND_LEASE_REVOKE,
     KIND_OF_USER, KIND_RESTORE, KIND_TXN, STEP_REWIND,
 };
+use crate::access::KIND_STAMPED;
 use crate::db::take_varint;
 use crate::mvcc::records::KeyRange;
 use crate::nesting::DEPTH_MAX;
@@ -77,6 +78,7 @@ fn unwrapped(mut command: &[u8]) -> Option<(u8, &[u8])> {
         let [FORMAT, kind, body @ ..] = command else { return None };
         let mut rest = body;
         let skipped = match *kind {
+            KIND_STAMPED => take_varint(&mut rest).map(|_| 0)?,
             KIND_IDEMPOTENT => IDEMPOTENCY_KEY_BYTES,
             KIND_AUTHORED => usize::try_from(take_varint(&mut rest)?).ok()?,
             KIND_OF_USER => 10 + usize::from(u16::from_le_bytes(*rest.get(8..)?.first_chunk()?)),

@@ -19,6 +19,7 @@ use super::records::{
 use super::snapshot_records::LogRecords;
 use super::state::LogState;
 use super::trim_command::{Remember, Trim, TrimOutcome};
+use crate::access::{self, Admission, OUTDATED};
 use crate::db::{Batch, Table};
 use crate::engine::durable_index::DurableIndex;
 use crate::engine::slots;
@@ -26,6 +27,8 @@ use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::stop::Stop;
 use crate::engine::{Engine, machine_error};
 use crate::error::StoreError;
+use crate::mvcc::control::stored_access_revision;
+use crate::mvcc::keys;
 use crate::mvcc::slot::{self, SlotMeta};
 use crate::ownership::Ownership;
 
@@ -54,6 +57,8 @@ pub struct LogMachine {
     /// The number of the database commit that includes all applied entries.
     last_commit: u64,
     durable: DurableIndex,
+    /// The revision of the last access barrier.
+    access_revision: u64,
 }
 
 impl fmt::Debug for LogMachine {
@@ -91,6 +96,8 @@ impl LogMachine {
         let control = Control::read(&tables.snapshot(), slot)?;
         let shared = LogState::new(engine.clone(), group);
         shared.publish(&meta, &head, &control);
+        let access_revision = stored_access_revision(&tables.snapshot(), slot)?;
+        shared.gate().raise(access_revision);
         Ok(Self {
             engine: engine.clone(),
             shared,
@@ -105,6 +112,7 @@ impl LogMachine {
             staging: None,
             last_commit: tables.db.last_commit(),
             durable: DurableIndex::default(),
+            access_revision,
         })
     }
 
@@ -123,9 +131,17 @@ impl LogMachine {
                 replies.push(Bytes::new());
                 continue;
             }
-            let reply = match &entry.command {
+            let reply = match entry.command.as_ref().map(|it| Admission::of(it, self.access_revision)) {
                 None => Bytes::new(),
-                Some(command) => self.execute(command, entry, &mut writes)?,
+                Some(Admission::Execute(command)) => self.execute(&command, entry, &mut writes)?,
+                Some(Admission::Outdated) => OUTDATED,
+                Some(Admission::Barrier(revision)) => {
+                    let key = [&keys::slot_prefix(self.slot)[..], &[access::RECORD]].concat();
+                    writes.insert(Table::Control, key, revision.to_le_bytes());
+                    self.access_revision = revision;
+                    self.shared.gate().raise(revision);
+                    Bytes::new()
+                }
             };
             replies.push(reply);
             self.meta.applied = entry.index;
@@ -241,6 +257,8 @@ impl LogMachine {
         self.slot = activated.slot;
         (self.meta, self.durable) = (activated.meta.clone(), DurableIndex::default());
         let tables = self.engine.tables();
+        self.access_revision = stored_access_revision(&tables.snapshot(), self.slot)?;
+        self.shared.gate().raise(self.access_revision);
         self.last = last_id(&tables.snapshot(), self.slot, last_of(&self.meta))?;
         self.head = Head::read(&tables.snapshot(), self.slot)?;
         self.control = Control::read(&tables.snapshot(), self.slot)?;
@@ -259,6 +277,7 @@ impl LogMachine {
         }
         (self.slot, self.meta) = slots::reset_to_empty(&self.engine, self.slot, &self.meta)?;
         (self.last, self.durable) = (EntryId::NONE, DurableIndex::default());
+        self.access_revision = 0;
         (self.head, self.control, self.is_swept) = (Head::default(), Control::default(), true);
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
@@ -292,11 +311,15 @@ impl StateMachine for LogMachine {
     }
 
     fn is_long_running(&self, batch: &[Committed]) -> bool {
-        !self.is_swept || batch.iter().filter_map(|entry| entry.command.as_ref()).any(Trim::frees_space)
+        let trims =
+            |command| matches!(Admission::of(command, 0), Admission::Execute(it) if Trim::frees_space(&it));
+        !self.is_swept || batch.iter().filter_map(|entry| entry.command.as_ref()).any(trims)
     }
 
     fn admitted_on_full_disk(&self) -> Admitted {
-        Admitted::Some(|command| Trim::frees_space(command) || Step::is_urgent(command))
+        Admitted::Some(|command| {
+            Admission::fits_full_disk(command, |it| Trim::frees_space(it) || Step::is_urgent(it))
+        })
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {

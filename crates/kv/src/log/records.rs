@@ -6,6 +6,7 @@
 //! | `history` | 0, 0 | the [`Head`], once the log has been trimmed |
 //! | `history` | 0, 60 | the control record (`control.rs`), once the log has been fenced, raised or loaded |
 //! | `history` | 0, area and number | a chunk of a snapshot |
+//! | `control` | `g` | the revision of the last access barrier (`access.rs`) |
 //! | `index` | id | the index of the entry, trimmed or not |
 //! | `index` | 16 zeros, index, id | the fingerprint of a trimmed entry whose id is remembered |
 //!

@@ -12,9 +12,10 @@ use super::records::{
 };
 use crate::db::{Iter, Table};
 use crate::error::StoreError;
+use crate::mvcc::control::Control as AccessRecords;
 use crate::mvcc::frames::{
-    Frame, Header, Put, Records, SnapshotEncoder, Source, Staged, TAG_LOG_ENTRY, TAG_LOG_HEAD, TAG_LOG_ID,
-    bad,
+    Frame, Header, Put, Records, SnapshotEncoder, Source, Staged, TAG_CONTROL, TAG_LOG_ENTRY, TAG_LOG_HEAD,
+    TAG_LOG_ID, bad,
 };
 use crate::mvcc::keys;
 use crate::mvcc::read_snapshot::ReadSnapshot;
@@ -23,6 +24,7 @@ use crate::mvcc::records::Revision;
 /// The records of a log, from a snapshot of the database.
 pub(super) struct LogSource {
     history: Iter,
+    control: Iter,
     remembered: Iter,
 }
 
@@ -38,7 +40,8 @@ impl LogSource {
         };
         let history = snapshot.prefix(Table::History, keys::slot_prefix(*slot));
         let remembered = snapshot.range(Table::Index, remembered_keys(*slot, 0, u64::MAX));
-        SnapshotEncoder::new(tables, &header, Self { history, remembered })
+        let control = snapshot.prefix(Table::Control, keys::slot_prefix(*slot));
+        SnapshotEncoder::new(tables, &header, Self { history, control, remembered })
     }
 }
 
@@ -50,6 +53,11 @@ impl Source for LogSource {
                 Revision { main: 0, sub } => put(TAG_LOG_HEAD, &sub.to_be_bytes(), &value),
                 Revision { main, .. } => put(TAG_LOG_ENTRY, &main.to_be_bytes(), &value),
             }
+            return Ok(true);
+        }
+        if let Some(item) = self.control.next() {
+            let (key, value) = item?;
+            put(TAG_CONTROL, keys::after_slot(&key), &value);
             return Ok(true);
         }
         let Some(item) = self.remembered.next() else { return Ok(false) };
@@ -91,6 +99,15 @@ impl Records for LogRecords {
                 }
                 batch.insert(Table::History, head_key(*slot, sub), frame.value());
                 meta.written_bytes += frame.value().len() as u64;
+                return Ok(());
+            }
+            TAG_CONTROL => {
+                AccessRecords::default().load(frame.key(), frame.value()).map_err(bad)?;
+                batch.insert(
+                    Table::Control,
+                    [&keys::slot_prefix(*slot)[..], frame.key()].concat(),
+                    frame.value(),
+                );
                 return Ok(());
             }
             TAG_LOG_ID => {

@@ -11,6 +11,7 @@ use super::control::{Control, used_bytes};
 use super::pinned::{LogFigures, PinnedLog};
 use super::records::{Head, LogEntry, last_of};
 use super::snapshot_records::LogSource;
+use crate::access::AccessGate;
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::frames::SnapshotEncoder;
@@ -36,6 +37,7 @@ pub struct LogState {
     control: watch::Sender<Control>,
     allowance: LimitState,
     ended: watch::Sender<bool>,
+    gate: AccessGate,
 }
 
 /// Returns a consistent view of a log's current state.
@@ -89,6 +91,7 @@ impl LogState {
             control: watch::Sender::default(),
             allowance: LimitState::default(),
             ended: watch::Sender::new(false),
+            gate: AccessGate::new(group),
         })
     }
 
@@ -128,6 +131,13 @@ impl LogState {
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.group
+    }
+
+    /// This replica's view of the log's access barriers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn gate(&self) -> &AccessGate {
+        &self.gate
     }
 
     /// Returns a receiver of the index of the last entry on this store.

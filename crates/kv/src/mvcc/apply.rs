@@ -15,6 +15,7 @@ use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 
 use self::execute::frees_space;
+use crate::access::Admission;
 use crate::command::Deletions;
 use crate::db::is_page_error;
 use crate::engine::slots;
@@ -106,7 +107,7 @@ impl KeyspaceMachine {
             restored: None,
             broken: false,
             staging: None,
-            admitted: Admitted::Some(frees_space),
+            admitted: Admitted::Some(|command| Admission::fits_full_disk(command, frees_space)),
         };
         if machine.writer.lease_count() > 0 {
             machine.load_leases(None)?;

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | slot, `a`, kind, store | one byte: 1 if the quota raised the alarm, 0 if a client did |
 //! | slot, `e` | whether authentication is enabled, the auth revision, the secret for tokens |
+//! | slot, `g` | the revision of the last access barrier (`access.rs`) |
 //! | slot, `u`, name | `authpb.User` |
 //! | slot, `r`, name | `authpb.Role` |
 //! | slot, `i` | [`Load`] |
@@ -25,6 +26,7 @@ use pontoon_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, alarm_re
 use pontoon_proto::v1::{MoveState, RewindState};
 use prost::Message as _;
 
+use crate::access;
 use crate::auth::{AuthChange, AuthRecord, AuthStore};
 use crate::db::{Snapshot, Table};
 use crate::error::{EtcdError, StoreError};
@@ -117,6 +119,7 @@ pub(crate) struct Control {
     /// The active alarms and their origins, keyed by alarm type and store id.
     alarms: BTreeMap<(i32, u64), AlarmOrigin>,
     pub(crate) auth: AuthStore,
+    access_revision: u64,
     restore: Option<Load>,
     restored_authors: i64,
     raised: u64,
@@ -129,6 +132,11 @@ pub(crate) struct Control {
 /// Returns the key of a rewind's staged chunk in the state with the key prefix `slot`.
 pub(crate) fn staged_key(slot: u64, chunk: u64) -> Vec<u8> {
     [&keys::slot_prefix(slot)[..], &[KIND_STAGED], &chunk.to_be_bytes()].concat()
+}
+
+/// Reads the revision of the last access barrier of a log, which has no other record in this table.
+pub(crate) fn stored_access_revision(reader: &Snapshot, slot: u64) -> Result<u64, StoreError> {
+    Ok(Control::open(reader, slot)?.access_revision())
 }
 
 fn alarm_key((alarm, member): (i32, u64)) -> Vec<u8> {
@@ -188,6 +196,9 @@ impl Control {
                 self.alarms.insert((i32::from_be_bytes(*alarm), member), raised);
             }
             KIND_AUTH if name.is_empty() => self.auth.load(&AuthRecord::State, value)?,
+            access::RECORD if name.is_empty() => {
+                self.access_revision = u64::from_le_bytes(value.try_into().map_err(|_| damaged())?);
+            }
             KIND_USER => self.auth.load(&AuthRecord::User(text()?), value)?,
             KIND_ROLE => self.auth.load(&AuthRecord::Role(text()?), value)?,
             KIND_RESTORE if name.is_empty() => {
@@ -213,6 +224,16 @@ impl Control {
             _ => return Err(damaged()),
         }
         Ok(())
+    }
+
+    /// The revision of the last access barrier; 0 if there was none.
+    pub(crate) fn access_revision(&self) -> u64 {
+        self.access_revision
+    }
+
+    pub(crate) fn set_access_revision(&mut self, revision: u64) -> Write {
+        self.access_revision = revision;
+        (vec![access::RECORD], Some(revision.to_le_bytes().to_vec()))
     }
 
     /// Whether an alarm of this type is active, whatever its origin.

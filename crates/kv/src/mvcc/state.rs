@@ -18,6 +18,7 @@ use pontoon_proto::etcdserverpb::{
 use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 use tokio::sync::watch;
 
+use crate::access::AccessGate;
 use crate::engine::tables::Tables;
 use crate::error::{EtcdError, Fault, StoreError};
 use crate::idempotency_key::IdempotencyKey;
@@ -69,6 +70,9 @@ pub struct Keyspace {
     recent: Mutex<Recent>,
     leases: Mutex<Leases>,
     control: RwLock<Arc<Control>>,
+    /// Counts the changes of users and roles, and of whether they apply.
+    pub(crate) auth_changes: Observable<u64>,
+    gate: AccessGate,
     /// Distributes new events to the watchers that are caught up. Created lazily, because most keyspaces have
     /// no watchers.
     pub(crate) hub: LazyLock<Box<Hub>>,
@@ -121,6 +125,8 @@ impl Keyspace {
             recent: Mutex::new(Recent::new(meta.revision, Instant::now())),
             leases: Mutex::default(),
             control: RwLock::new(Control::none()),
+            auth_changes: Observable::new(0),
+            gate: AccessGate::new(meta.group),
             hub: LazyLock::new(Box::default),
             mark: Mark::default(),
             counts: LazyLock::new(Box::default),
@@ -138,7 +144,11 @@ impl Keyspace {
         if let Some(control) = control {
             self.term_base.store(control.term_base(), Ordering::Release);
             self.fenced.update(|_| control.fences().next().is_some());
+            self.gate.raise(control.access_revision());
+            let auth_state = |control: &Control| (control.auth.is_enabled(), control.auth.revision());
+            let has_changed_auth = auth_state(&control) != auth_state(&self.control());
             *self.control.write().unwrap_or_else(PoisonError::into_inner) = control;
+            self.auth_changes.update(|count| count + u64::from(has_changed_auth));
         }
         self.written_bytes.store(meta.written_bytes, Ordering::Release);
         self.floor.store(floor.0, Ordering::Release);
@@ -210,6 +220,13 @@ impl Keyspace {
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.group
+    }
+
+    /// This replica's view of the keyspace's access barriers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn gate(&self) -> &AccessGate {
+        &self.gate
     }
 
     /// The store's list of long-running operations, such as backups.

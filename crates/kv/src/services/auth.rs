@@ -231,7 +231,7 @@ impl<C: Consensus> EtcdServices<C> {
         }
         // Do not authenticate the request, because a stale token must not prevent a new login.
         let keyspace = self.keyspace(&request)?;
-        self.read_barrier(&keyspace).await?;
+        self.read_barrier_for(&request, &keyspace).await?;
         let control = keyspace.control();
         if !control.auth.is_enabled() {
             return Err(EtcdError::AuthNotEnabled.status());

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::resumable::Resumable;
 use super::session::Session;
-use super::wait_queue::{check_name, if_made_at, nearest, permit_queue};
+use super::wait_queue::{check_name, if_made_at, nearest, permit_queue, reads_queue};
 use super::{EtcdServices, blocking, streams};
 use crate::consensus::Consensus;
 use crate::mvcc::hub::Interest;
@@ -117,7 +117,7 @@ impl<C: Consensus> Election for EtcdServices<C> {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        let resumable = Resumable::of(request.extensions());
+        let (call, resumable) = (keyspace.open_call(&request), Resumable::of(request.extensions()));
         let CampaignRequest { name, lease, value } = request.into_inner();
         check_name(&name)?;
         permit_queue(&keyspace, &name)?;
@@ -128,8 +128,7 @@ impl<C: Consensus> Election for EtcdServices<C> {
             let command = if_made_at(&place.key, place.since, Op::RequestPut(put), None);
             let _: TxnResponse = self.propose(&keyspace, None, command.encode()).await?;
         }
-        let leads = self.wait_until_first(&keyspace, &name, &place).await?;
-        waiting.done();
+        let leads = waiting.until_first(&call, &name, &place).await?;
         if !leads {
             return Err(not_leader());
         }
@@ -173,7 +172,7 @@ impl<C: Consensus> Election for EtcdServices<C> {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         self.read_barrier(&keyspace).await?;
-        let is_wrapped = streams::is_wrapped(&request);
+        let (call, is_wrapped) = (keyspace.open_call(&request), streams::is_wrapped(&request));
         let reported = Resumable::of(request.extensions()).position.filter(|revision| *revision > 0);
         let name = request.into_inner().name;
         permit_queue(&keyspace, &name)?;
@@ -185,10 +184,15 @@ impl<C: Consensus> Election for EtcdServices<C> {
             following = leader.map(|kv| (without_value(&kv), revision.saturating_add(1)));
         }
         let observer = Observer { services: self.clone(), keyspace, name, following };
-        let answers = stream::unfold(Some(observer), |observer| async move {
-            let mut observer = observer?;
-            let answer = observer.next().await;
-            let next = answer.is_ok().then_some(observer);
+        let answers = stream::unfold(Some((observer, call)), |open| async move {
+            let (mut observer, call) = open?;
+            let name = observer.name.clone();
+            let next = async {
+                let answer = observer.next().await?;
+                call.confirm(answer.kv.as_ref().map_or(0, |kv| kv.mod_revision)).await.map(|()| answer)
+            };
+            let answer = call.while_permitted(reads_queue(&name), next).await;
+            let next = answer.is_ok().then_some((observer, call));
             Some((answer, next))
         });
         Ok(streams::respond(is_wrapped, answers.boxed()))

@@ -96,7 +96,7 @@ impl<C: Consensus> KeepAlives<C> {
         inbox.fill(IN_FLIGHT_MAX - pending.len()).now_or_never();
         let began = Instant::now();
         while let Some(id) = inbox.ids.pop_front() {
-            if let Err(refused) = services.permit_renewal(&session.keyspace, shown, id).await {
+            if let Err(refused) = services.permit_renewal(session, shown, id).await {
                 inbox.ids.clear();
                 inbox.end = Some(Err(refused));
                 break;

@@ -30,7 +30,7 @@ use super::session::{Credentials, Session, needs_leader};
 use super::{EtcdServices, LEASE_COST_BYTES, gather};
 use crate::auth::Access;
 use crate::command::Command;
-use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
+use crate::consensus::{Consensus, LeasesElsewhere, propose_status};
 use crate::error::EtcdError;
 use crate::error::outcome;
 use crate::leases::{LeaseNote, Renewal};
@@ -83,10 +83,9 @@ impl<C: Consensus> EtcdServices<C> {
     }
 
     /// Confirms with a quorum that this store leads, and that it has applied all earlier grants.
-    async fn lead_leases(&self, keyspace: &Keyspace) -> Result<(), Status> {
+    async fn lead_leases(&self, keyspace: &Session) -> Result<(), Status> {
         let term = self.leading(keyspace)?;
-        let barrier = self.consensus().read_barrier(keyspace.group()).await;
-        barrier.map_err(|e| read_status(&e))?;
+        self.read_barrier(keyspace).await?;
         if self.leading(keyspace)? != term || !keyspace.leases().lead(term, Instant::now()) {
             return Err(outcome::leader_changed());
         }
@@ -141,7 +140,7 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// Renews leases while this store leads, with one confirmation for all. Returns the TTLs of those before the first
     /// that is expiring, and waits if there are none.
-    async fn renew_here(&self, keyspace: &Keyspace, ids: &VecDeque<i64>) -> Result<Vec<i64>, Status> {
+    async fn renew_here(&self, keyspace: &Session, ids: &VecDeque<i64>) -> Result<Vec<i64>, Status> {
         loop {
             let changes = keyspace.leases().changes();
             let mut changed = pin!(changes.notified());
@@ -182,7 +181,7 @@ impl<C: Consensus> EtcdServices<C> {
     /// Checks that the locally applied roles allow a renewal. A remote leader checks them again.
     pub(super) async fn permit_renewal(
         &self,
-        keyspace: &Arc<Keyspace>,
+        keyspace: &Session,
         shown: &Credentials,
         id: i64,
     ) -> Result<(), Status> {
@@ -191,15 +190,15 @@ impl<C: Consensus> EtcdServices<C> {
         if !keyspace.control().auth.is_enabled() {
             return Ok(());
         }
-        let caller = self.caller(keyspace, shown).map_err(EtcdError::status)?;
-        let session = Session { keyspace: Arc::clone(keyspace), caller, origin: None };
+        let caller = shown.resolve(&keyspace.control().auth, 0).map_err(EtcdError::status)?;
+        let session = Session { caller, ..keyspace.clone() };
         self.permit_leases(&session, Access::Write, [id]).await
     }
 
     /// Renews leases at the current leader. Returns the TTLs of one or more of the first, with 0 for an unknown lease.
     pub(super) async fn renew(
         &self,
-        keyspace: &Keyspace,
+        keyspace: &Session,
         ids: &VecDeque<i64>,
         elsewhere: &mut Option<Renewals>,
     ) -> Result<Vec<i64>, Status> {
@@ -210,10 +209,11 @@ impl<C: Consensus> EtcdServices<C> {
         let leader_call = self.leader_call(elsewhere.is_some(), timeout);
         loop {
             let leader = self.next_target(keyspace, &leader_call).await?;
+            keyspace.confirm().await?;
             let answer = async {
                 if let Some(renewals) = elsewhere.as_mut() {
                     if leader != self.consensus().store_id() {
-                        return renewals.renew(leader, ids).await;
+                        return renewals.renew(leader, &keyspace.authorization, ids).await;
                     }
                     renewals.close();
                 }
@@ -226,7 +226,7 @@ impl<C: Consensus> EtcdServices<C> {
     }
 
     /// Returns a lease's granted and remaining TTL in seconds, while this store leads.
-    async fn time_left_here(&self, keyspace: &Keyspace, id: i64) -> Result<Option<(i64, i64)>, Status> {
+    async fn time_left_here(&self, keyspace: &Session, id: i64) -> Result<Option<(i64, i64)>, Status> {
         self.lead_leases(keyspace).await?;
         let left = keyspace.leases().time_to_live(id, Instant::now());
         Ok(left.map(|(granted, left)| (granted, i64::try_from(left.as_secs()).unwrap_or(i64::MAX))))
@@ -238,7 +238,7 @@ impl<C: Consensus> EtcdServices<C> {
         &self,
         elsewhere: &dyn LeasesElsewhere,
         leader: StoreId,
-        keyspace: &Keyspace,
+        keyspace: &Session,
         shown: &Credentials,
         id: i64,
     ) -> Result<Option<(i64, i64)>, Status> {
@@ -330,6 +330,7 @@ impl<C: Consensus> Lease for EtcdServices<C> {
         let leader_call = self.leader_call(elsewhere.is_some(), Duration::MAX);
         let left = loop {
             let leader = self.next_target(&keyspace, &leader_call).await?;
+            keyspace.confirm().await?;
             let answer = async {
                 match elsewhere.as_ref().filter(|_| leader != self.consensus().store_id()) {
                     Some(elsewhere) => self.time_left_at(&**elsewhere, leader, &keyspace, &shown, id).await,

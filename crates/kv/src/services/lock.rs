@@ -13,13 +13,12 @@ use crate::consensus::Consensus;
 impl<C: Consensus> Lock for EtcdServices<C> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        let resumable = Resumable::of(request.extensions());
+        let (call, resumable) = (keyspace.open_call(&request), Resumable::of(request.extensions()));
         let LockRequest { name, lease } = request.into_inner();
         check_name(&name)?;
         permit_queue(&keyspace, &name)?;
         let (place, waiting) = self.enqueue(&keyspace, &name, lease, "".into(), resumable).await?;
-        let held = self.wait_until_first(&keyspace, &name, &place).await?;
-        waiting.done();
+        let held = waiting.until_first(&call, &name, &place).await?;
         if !held {
             return Err(Status::unknown("mutex: session is expired"));
         }

@@ -151,7 +151,8 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         // Keep the versions of an earlier physical compaction out of the snapshot. It is valid with them too.
         let _ = tokio::time::timeout(snapshot::REMOVAL_WAIT_MAX, keyspace.physical.flush()).await;
         let header = self.header(&keyspace, keyspace.revision());
-        Ok(Response::new(snapshot::stream(keyspace, header, STORAGE_VERSION, format, place)))
+        let call = keyspace.open_call(&request);
+        Ok(Response::new(snapshot::stream(keyspace, call, header, STORAGE_VERSION, format, place)))
     }
 
     async fn move_leader(

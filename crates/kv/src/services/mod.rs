@@ -15,6 +15,7 @@ pub(crate) mod lists;
 mod lock;
 mod maintenance;
 mod name_floor;
+mod open_call;
 mod range_stream;
 mod read_check;
 mod renewals;
@@ -56,6 +57,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status};
 
+use crate::access::Authorization;
 use crate::check::Limits;
 use crate::command::{Command, decode_reply};
 use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
@@ -295,10 +297,10 @@ impl<C: Consensus> EtcdServices<C> {
         let keyspace = &session.keyspace;
         let command = session.wrap(command);
         let Some(id) = id else {
-            return self.execute(keyspace, command).await?.map_err(EtcdError::status);
+            return self.execute_for(session, command).await?.map_err(EtcdError::status);
         };
         let reply = match keyspace.check_idempotency_key(id) {
-            Ok(()) => self.execute(keyspace, id.name(&command)).await,
+            Ok(()) => self.execute_for(session, id.name(&command)).await,
             Err(e) => Ok(Err(e)),
         };
         let refusal = match reply {
@@ -343,9 +345,22 @@ impl<C: Consensus> EtcdServices<C> {
         keyspace: &Keyspace,
         command: Bytes,
     ) -> Result<Result<M, EtcdError>, Status> {
-        let reply = self.consensus().propose(keyspace.group(), command).await;
-        let reply = reply.map_err(|e| propose_status(&e))?;
+        decode_reply(self.replicate(keyspace, command).await?).map_err(|e| outcome::internal(e.to_string()))
+    }
+
+    /// Like [`execute`](Self::execute), for a client's command. It takes effect only if the client still has access then.
+    async fn execute_for<M: Message + Default>(
+        &self,
+        session: &Session,
+        command: Bytes,
+    ) -> Result<Result<M, EtcdError>, Status> {
+        let replicate = |command| self.replicate(session, command);
+        let reply = session.authorization.propose(session.gate(), command, replicate).await?;
         decode_reply(reply).map_err(|e| outcome::internal(e.to_string()))
+    }
+
+    async fn replicate(&self, keyspace: &Keyspace, command: Bytes) -> Result<Bytes, Status> {
+        self.consensus().propose(keyspace.group(), command).await.map_err(|e| propose_status(&e))
     }
 
     /// Builds the response to a command. For an idempotent write it includes the current log position, from
@@ -367,7 +382,20 @@ impl<C: Consensus> EtcdServices<C> {
         Ok(response)
     }
 
-    async fn read_barrier(&self, keyspace: &Keyspace) -> Result<(), Status> {
+    /// Makes a client's next read linearizable, and checks that the client still has access at that point.
+    async fn read_barrier(&self, session: &Session) -> Result<(), Status> {
+        self.catch_up(session).await?;
+        session.confirm().await
+    }
+
+    /// Like [`read_barrier`](Self::read_barrier), for a call that needs no user of the keyspace.
+    async fn read_barrier_for<T>(&self, request: &Request<T>, keyspace: &Keyspace) -> Result<(), Status> {
+        self.catch_up(keyspace).await?;
+        Authorization::of(request.extensions()).confirm(keyspace.gate()).await.map(drop)
+    }
+
+    /// Waits until this replica has applied everything that was acknowledged before the call.
+    async fn catch_up(&self, keyspace: &Keyspace) -> Result<(), Status> {
         let barrier = self.consensus().read_barrier(keyspace.group()).await;
         barrier.map(|_| ()).map_err(|e| read_status(&e))
     }

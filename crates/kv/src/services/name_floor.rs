@@ -82,7 +82,7 @@ impl<C: Consensus> EtcdServices<C> {
         let passed = async {
             let done = self.execute::<AuthDisableResponse>(keyspace, Command::Restore(step).encode()).await?;
             done.map_err(EtcdError::status)?;
-            self.read_barrier(keyspace).await
+            self.catch_up(keyspace).await
         };
         // Whatever has become of the step, the client's own request was not proposed.
         passed.await.map_err(|status| outcome::mark(status, outcome::NOT_EXECUTED))

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::session::Credentials;
+use crate::access::Authorization;
 use crate::consensus::LeasesElsewhere;
 use crate::error::outcome;
 
@@ -117,13 +118,20 @@ impl Renewals {
     ///
     /// # Cancel safety
     /// The leases may or may not be renewed. The next call opens a new stream.
-    pub(super) async fn renew(&mut self, leader: StoreId, ids: &VecDeque<i64>) -> Result<Vec<i64>, Status> {
+    pub(super) async fn renew(
+        &mut self,
+        leader: StoreId,
+        authorization: &Authorization,
+        ids: &VecDeque<i64>,
+    ) -> Result<Vec<i64>, Status> {
         let own = self.open.take().filter(|open| open.leader == leader);
         let mut open = match own.or_else(|| self.idle.take(self.group, &self.shown, leader)) {
             Some(open) => open,
             None => {
                 let (requests, taken) = mpsc::channel(IN_FLIGHT_MAX);
-                let answers = self.elsewhere.keep_alives(leader, self.group, self.shown.with(taken)).await?;
+                let mut request = self.shown.with(taken);
+                request.extensions_mut().insert(authorization.clone());
+                let answers = self.elsewhere.keep_alives(leader, self.group, request).await?;
                 Open { leader, requests, answers, in_flight: 0 }
             }
         };

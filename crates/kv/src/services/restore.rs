@@ -120,7 +120,7 @@ impl<C: Consensus> EtcdServices<C> {
             self.check_rewind_fits(session, staged_bytes + step.encoded_len() as u64)?;
         }
         let command = session.wrap(Command::Restore(RestoreStep::Rewind(step)).encode());
-        self.execute(session, command).await?.map_err(|error| match error {
+        self.execute_for(session, command).await?.map_err(|error| match error {
             EtcdError::RestoreGivenUp => Status::aborted(
                 "pontoon: another rewind of the keyspace has replaced this one, or it has timed out",
             ),
@@ -138,7 +138,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
 
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookResponse>, Status> {
         let keyspace = self.expected_keyspace(&request)?;
-        self.read_barrier(&keyspace).await?;
+        self.read_barrier_for(&request, &keyspace).await?;
         let restore = keyspace.unfinished_restore();
         let mut last_change_hash = 0;
         if let Some(last) = restore.filter(|restore| restore.follows).and_then(|restore| restore.last) {
@@ -172,7 +172,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     ) -> Result<Response<HashCopyResponse>, Status> {
         let keyspace = self.expected_keyspace(&request)?;
         let _place = self.take_snapshot_permit(&keyspace)?;
-        self.read_barrier(&keyspace).await?;
+        self.read_barrier_for(&request, &keyspace).await?;
         let hash = |keyspace: &Arc<Keyspace>| match keyspace.unchecked_cut()? {
             cut if cut.ownership().is_incoming() => Ok(cut.hash()?),
             // The hash of a keyspace that serves clients needs the rights of `HashKV`.
@@ -298,7 +298,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
                 }
             };
             let (_, written) =
-                futures_util::future::join(cleared, self.execute(&session, command.clone())).await;
+                futures_util::future::join(cleared, self.execute_for(&session, command.clone())).await;
             match written? {
                 Ok(TxnReply(response)) => {
                     return Ok(Response::new(RewriteResponse {

@@ -13,7 +13,8 @@ use tonic::{Request, Status};
 
 use super::EtcdServices;
 use super::resumable::Resumable;
-use crate::auth::{Access, Caller};
+use crate::access::Authorization;
+use crate::auth::{Access, AuthStore, Caller};
 use crate::command::{of_caller, with_author};
 use crate::consensus::Consensus;
 use crate::error::{EtcdError, outcome};
@@ -54,19 +55,23 @@ impl Credentials {
         }
     }
 
-    /// Returns the caller that the credentials stand for. It accepts a token that had not expired `age_seconds` ago.
-    fn resolve(&self, control: &Control, age_seconds: u64) -> Result<Caller, EtcdError> {
+    /// Resolves the credentials to a caller. It accepts a token that had not expired `age_seconds` ago.
+    ///
+    /// # Errors
+    /// [`EtcdError::InvalidAuthToken`]; or [`EtcdError::AuthNotEnabled`] for a token that cannot be checked because
+    /// authentication is disabled.
+    pub(super) fn resolve(&self, auth: &AuthStore, age_seconds: u64) -> Result<Caller, EtcdError> {
         let name = match self {
             Self::Nothing => return Ok(Caller::Anonymous),
-            Self::Token(_) if !control.auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
+            Self::Token(_) if !auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
             Self::Token(token) => {
-                let name = control.auth.check_token(token, now_seconds().saturating_sub(age_seconds));
+                let name = auth.check_token(token, now_seconds().saturating_sub(age_seconds));
                 name.ok_or(EtcdError::InvalidAuthToken)?.into()
             }
             // Do not check here that the certificate's user exists. The later permission checks reject an unknown user.
             Self::Certificate(CertificateUser(name)) => Arc::clone(name),
         };
-        Ok(Caller::User { name, revision: control.auth.revision() })
+        Ok(Caller::User { name, revision: auth.revision() })
     }
 
     /// Builds a request that carries `message` and these credentials. [`by`](Self::by) extracts them again.
@@ -91,7 +96,7 @@ impl Keyspace {
     #[must_use]
     pub fn is_root(&self, metadata: &HeaderMap, extensions: &Extensions) -> bool {
         let control = self.control();
-        let caller = Credentials::by(metadata, extensions).resolve(&control, 0);
+        let caller = Credentials::by(metadata, extensions).resolve(&control.auth, 0);
         control.auth.is_enabled() && caller.and_then(|caller| control.auth.permit_admin(&caller)).is_ok()
     }
 }
@@ -103,6 +108,7 @@ pub(super) struct Session {
     pub(super) caller: Caller,
     /// The identity to record with writes. Present if the keyspace recorded authors when the request arrived.
     pub(super) origin: Option<Box<Origin>>,
+    pub(super) authorization: Authorization,
 }
 
 /// The identities that are recorded with a session's writes.
@@ -147,6 +153,11 @@ impl Session {
             }
             None => command,
         }
+    }
+
+    /// Checks that the host still authorizes the call, as of this replica's last access barrier.
+    pub(super) async fn confirm(&self) -> Result<(), Status> {
+        self.authorization.confirm(self.gate()).await.map(drop)
     }
 
     /// Checks the caller's permission on a range of keys against the locally applied roles.
@@ -246,9 +257,11 @@ impl<C: Consensus> EtcdServices<C> {
         metadata: &HeaderMap,
         extensions: &Extensions,
     ) -> Result<Session, Status> {
+        let authorization = Authorization::of(extensions);
+        authorization.confirm(keyspace.gate()).await?;
         let caller = self.enter(&keyspace, metadata, extensions).await?.map_err(EtcdError::status)?;
         let origin = keyspace.records_authors().then(|| Box::new(Origin::of(&caller, metadata, extensions)));
-        Ok(Session { keyspace, caller, origin })
+        Ok(Session { keyspace, caller, origin, authorization })
     }
 
     /// Authenticates the caller. An authentication failure is the inner error, for services that report it in their own
@@ -265,12 +278,12 @@ impl<C: Consensus> EtcdServices<C> {
         }
         let shown = Credentials::by(metadata, extensions);
         let age_seconds = Resumable::of(extensions).age_seconds;
-        let caller = match self.resolve(keyspace, &shown, age_seconds) {
+        let caller = match shown.resolve(&keyspace.control().auth, age_seconds) {
             // The token may come from a login through another store, whose state is ahead of this replica's.
             // Catch up, and check it again.
             Err(EtcdError::InvalidAuthToken | EtcdError::AuthNotEnabled) => {
-                self.read_barrier(keyspace).await?;
-                match self.resolve(keyspace, &shown, age_seconds) {
+                self.catch_up(keyspace).await?;
+                match shown.resolve(&keyspace.control().auth, age_seconds) {
                     Err(EtcdError::AuthNotEnabled) => Ok(Caller::Anonymous),
                     known => known,
                 }
@@ -284,24 +297,5 @@ impl<C: Consensus> EtcdServices<C> {
 
     pub(super) fn ownership(&self, keyspace: &Keyspace) -> Ownership {
         keyspace.ownership(|| self.consensus().restore_source(keyspace.group()).is_some())
-    }
-
-    /// Resolves credentials to a caller, by the locally applied state.
-    ///
-    /// # Errors
-    /// [`EtcdError::InvalidAuthToken`]; or [`EtcdError::AuthNotEnabled`] for a token that cannot be checked because
-    /// authentication is disabled.
-    pub(super) fn caller(&self, keyspace: &Keyspace, shown: &Credentials) -> Result<Caller, EtcdError> {
-        self.resolve(keyspace, shown, 0)
-    }
-
-    /// Like [`Self::caller`]. It accepts a token that had not expired `age_seconds` ago.
-    pub(super) fn resolve(
-        &self,
-        keyspace: &Keyspace,
-        shown: &Credentials,
-        age_seconds: u64,
-    ) -> Result<Caller, EtcdError> {
-        shown.resolve(&keyspace.control(), age_seconds)
     }
 }

@@ -23,7 +23,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use super::open_call::OpenCall;
 use super::session::Session;
+use crate::auth::AuthStore;
 use crate::etcd;
 use crate::snapshot_file::SnapshotWriter;
 use pontoon_platform::internal::sharing::pool::Permit;
@@ -72,6 +74,7 @@ impl Format {
 }
 
 struct Sender {
+    call: OpenCall,
     pieces: mpsc::Sender<Piece>,
     runtime: Handle,
     header: Option<ResponseHeader>,
@@ -94,6 +97,9 @@ impl Sender {
     }
 
     fn blob(&mut self, blob: Bytes, remaining_bytes: u64) -> Result<(), ()> {
+        if let Err(refusal) = self.call.permit(AuthStore::permit_admin) {
+            return self.give(Err(refusal.status())).and(Err(()));
+        }
         self.sent += blob.len() as u64;
         self.file.record(&blob);
         self.work.at(self.sent, self.estimate.max(self.sent), "bytes");
@@ -185,6 +191,7 @@ impl Write for Blobs<'_> {
 /// Produces the response stream of `Maintenance.Snapshot` on a blocking thread.
 pub(super) fn stream(
     session: Session,
+    call: OpenCall,
     header: Option<ResponseHeader>,
     version: &'static str,
     format: Format,
@@ -192,6 +199,7 @@ pub(super) fn stream(
 ) -> ReceiverStream<Piece> {
     let (pieces, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let sender = Sender {
+        call,
         pieces,
         runtime: Handle::current(),
         header,

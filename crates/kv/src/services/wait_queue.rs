@@ -17,13 +17,16 @@ use pontoon_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest,
     RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
+use pontoon_proto::metadata::ACCESS_REVISION;
 use pontoon_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
+use super::open_call::{OpenCall, Permission};
 use super::resumable::Resumable;
 use super::session::Session;
 use super::{EtcdServices, LEASE_COST_BYTES, blocking, lease};
-use crate::auth::Access;
+use crate::access::Authorization;
+use crate::auth::{Access, AuthStore, Caller};
 use crate::command::Command;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
@@ -110,9 +113,24 @@ pub(super) struct Waiting<C: Consensus> {
 }
 
 impl<C: Consensus> Waiting<C> {
-    /// Disarms the guard: the wait has ended and the caller is still connected.
-    pub(super) fn done(mut self) {
-        self.key = None;
+    /// Waits until the entry is at the front of its queue, while the caller may use that queue. Returns false if the entry was deleted.
+    pub(super) async fn until_first(
+        mut self,
+        call: &OpenCall,
+        name: &[u8],
+        place: &QueueEntry,
+    ) -> Result<bool, Status> {
+        let needs = |auth: &AuthStore, caller: &Caller| {
+            reads_queue(name)(auth, caller)?;
+            auth.permit(caller, Access::Write, &place.key, &[])
+        };
+        let wait = self.services.wait_until_first(&self.keyspace, name, place);
+        let waited = call.while_permitted(needs, wait).await;
+        // The store that has forwarded the call authorizes it again and resumes it, so the entry must keep its place.
+        if waited.as_ref().err().is_none_or(|status| status.metadata().contains_key(ACCESS_REVISION)) {
+            self.key = None;
+        }
+        waited
     }
 }
 
@@ -120,7 +138,16 @@ impl<C: Consensus> Drop for Waiting<C> {
     fn drop(&mut self) {
         if let (Some((key, written)), Ok(runtime)) = (self.key.take(), tokio::runtime::Handle::try_current())
         {
-            let (services, keyspace) = (self.services.clone(), self.keyspace.clone());
+            // The entry would block the queue, so it is removed whatever has happened to its caller's authorization.
+            let keyspace = Session { authorization: Authorization::default(), ..self.keyspace.clone() };
+            let keyspace = match keyspace.caller.clone() {
+                Caller::User { name, .. } => Session {
+                    caller: Caller::User { name, revision: keyspace.control().auth.revision() },
+                    ..keyspace
+                },
+                Caller::Anonymous => keyspace,
+            };
+            let services = self.services.clone();
             let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
             let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(written));
             let command = if_equal(&key, unchanged, Op::RequestDeleteRange(delete), None).encode();
@@ -203,7 +230,7 @@ impl<C: Consensus> EtcdServices<C> {
     /// deleted, by a client or with its lease.
     ///
     /// Reads of the local state suffice, because no entry is ever inserted ahead of an existing one.
-    pub(super) async fn wait_until_first(
+    async fn wait_until_first(
         &self,
         keyspace: &Session,
         name: &[u8],
@@ -249,10 +276,17 @@ impl<C: Consensus> EtcdServices<C> {
     }
 }
 
+/// Returns the permission to read a queue's keys.
+pub(super) fn reads_queue(name: &[u8]) -> impl Permission + Copy {
+    move |auth: &AuthStore, caller: &Caller| {
+        let (start, end) = bounds(name);
+        auth.permit(caller, Access::Read, &start, &end)
+    }
+}
+
 /// Checks that the caller may read a queue's keys.
 pub(super) fn permit_queue(session: &Session, name: &[u8]) -> Result<(), Status> {
-    let (start, end) = bounds(name);
-    session.permit(Access::Read, &start, &end)
+    reads_queue(name)(&session.control().auth, &session.caller).map_err(EtcdError::status)
 }
 
 /// Checks that the name of a lock or election leaves space for the lease id within the key length limit.

@@ -12,6 +12,7 @@
 
 mod large_revision;
 mod progress;
+mod rights;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
@@ -33,8 +34,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::progress::ProgressTimer;
+use super::open_call::OpenCall;
 use super::resumable::{KeptKeys, POSITION_REPORT_ID, Resumable};
-use super::session::{Credentials, needs_leader};
+use super::session::needs_leader;
 use super::streams::{self, Part};
 use super::{EtcdServices, blocking};
 use crate::auth::Access;
@@ -76,6 +78,11 @@ const OVER_SHARE: &str = "pontoon: the connection or its keyspace has used up it
 
 /// The cancel reason of a refused watcher, and its cause if it counts as a failure.
 type Refusal = (String, Option<FailureCause>);
+
+/// Formats an error as grpc-go does.
+fn cancel_reason(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+}
 
 struct Watcher {
     follower: Arc<SyncedWatcher>,
@@ -126,8 +133,10 @@ struct Stream<C> {
     /// events.
     lagging: BTreeSet<i64>,
     next_id: i64,
-    /// The credentials with which the stream was opened. They are checked for each new watcher.
-    shown: Credentials,
+    /// The credentials with which the stream was opened. They are checked for each new watcher, and when users or roles change.
+    call: OpenCall,
+    /// The keyspace's count of such changes when the watchers were last checked.
+    auth_changes: u64,
     share: Option<WatcherShare>,
     abort: StreamAbort,
     /// The keyspace's revision at the time of an unanswered progress request.
@@ -151,6 +160,7 @@ impl<C: Consensus> Stream<C> {
         let mut asks = true;
         let (mut ended, mut fenced) = (pin!(self.keyspace.ended()), self.keyspace.fenced.subscribe());
         let mut compaction = self.keyspace.compaction.subscribe();
+        let mut auth_changes = self.keyspace.auth_changes.subscribe();
         loop {
             let behind = !self.lagging.is_empty();
             let (responses, mailbox) = (self.responses.clone(), Arc::clone(&self.mailbox));
@@ -169,6 +179,7 @@ impl<C: Consensus> Stream<C> {
                 () = responses.closed() => break,
                 () = &mut ended => self.end_with_replica().boxed(),
                 () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(EtcdError::Fenced.status()).boxed(),
+                Ok(()) = in_order(auth_changes.changed()) => self.cancel_forbidden().boxed(),
                 _ = &mut leader_lost, if self.needs_leader => self.end(outcome::no_leader()).boxed(),
                 () = progress.tick(|| self.watchers_of_store(), || self.keyspace.note_skipped_progress()) => {
                     self.notify_progress().boxed()
@@ -339,13 +350,7 @@ impl<C: Consensus> Stream<C> {
         if let Err(e) = check_key_len(key).and_then(|()| check_key_len(range_end)) {
             return Err((e.message().to_owned(), e.cause()));
         }
-        // Formats an error as grpc-go does.
-        let in_go = |status: Status| {
-            (
-                format!("rpc error: code = {:?} desc = {}", status.code(), status.message()),
-                FailureCause::of(&status),
-            )
-        };
+        let in_go = |status: Status| (cancel_reason(&status), FailureCause::of(&status));
         self.permit(key, range_end).map_err(|e| in_go(e.status()))?;
         if KeyRange::new(key, range_end).is_empty() {
             return Err(("mvcc: watcher range is empty".to_owned(), None));
@@ -382,8 +387,7 @@ impl<C: Consensus> Stream<C> {
             return Ok(());
         }
         let restoring = self.resumable.filter(|it| it.position > Some(0));
-        let caller =
-            self.services.resolve(&self.keyspace, &self.shown, restoring.map_or(0, |it| it.age_seconds))?;
+        let caller = self.call.shown.resolve(&control.auth, restoring.map_or(0, |it| it.age_seconds))?;
         control.auth.permit(&caller, Access::Read, key, range_end)
     }
 
@@ -422,6 +426,9 @@ impl<C: Consensus> Stream<C> {
     /// Sends the new events that are queued in this stream's mailbox.
     async fn distribute(&mut self) -> Result<(), StreamClosed> {
         let held = self.mailbox.take();
+        if let Some(revision) = held.deliveries.iter().map(|delivery| delivery.revision).max() {
+            self.check_rights(revision).await?;
+        }
         let mut deliveries = held.deliveries.into_iter();
         while deliveries.len() > 0 {
             let granted = self.keyspace.hub.take_turn(deliveries.len()).await;
@@ -496,6 +503,7 @@ impl<C: Consensus> Stream<C> {
         let from = ids.iter().filter_map(|id| self.watchers.get(id)).map(|w| w.next).min();
         let Some(main) = from else { return Ok(()) };
         let (page, charge) = self.read_page(&ids, Revision { main, sub: 0 }, PAGE_BYTES).await?;
+        self.check_rights(page.revision).await?;
         self.cancel_compacted(&page).await?;
         if page.rest.is_some() {
             let revision = page.next;
@@ -658,11 +666,13 @@ impl<C: Consensus> Watch for EtcdServices<C> {
         }
         let _ = self.enter(&keyspace, request.metadata().as_ref(), request.extensions()).await?;
         let needs_leader = needs_leader(request.metadata().as_ref());
-        let shown = Credentials::by(request.metadata().as_ref(), request.extensions());
+        let call = OpenCall::new(&keyspace, &request);
+        call.confirm(0).await?;
         let (responses, mut taken) = mpsc::channel::<Vec<Charged>>(BATCHES_MAX);
         let mailbox = Arc::new(Mailbox::new(keyspace.answers().stream()));
         let task = Stream {
             services: self.clone(),
+            auth_changes: keyspace.auth_changes.get(),
             keyspace,
             responses,
             mailbox,
@@ -672,7 +682,7 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             next_serial: 0,
             lagging: BTreeSet::new(),
             next_id: 0,
-            shown,
+            call,
             share: request.extensions().get().cloned(),
             abort: request.extensions().get().cloned().unwrap_or_default(),
             progress_requested: None,

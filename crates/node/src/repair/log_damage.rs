@@ -84,7 +84,8 @@ impl Node {
     }
 
     /// Writes the changes that the registry's files lack.
-    pub(crate) async fn checkpoint_registry(&self) {
+    #[doc(hidden)]
+    pub async fn checkpoint_registry(&self) {
         if let Some(files) = self.registry_files().filter(|files| files.are_behind()) {
             // The task fails only while the runtime shuts down.
             let _ = pontoon_platform::task::spawn_blocking(move || files.catch_up()).await;

@@ -10,14 +10,17 @@ use anyhow::bail;
 use futures_util::{StreamExt as _, stream};
 use pontoon_cluster::UsageError;
 use pontoon_node::meta::internal::parent_name;
+use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
-    KeyspaceOutcome, ListKeyspacesRequest, ListRetiredRequest, RetireManyRequest, RetireRequest,
-    UndeleteRequest,
+    DescribeKeyspaceRequest, KeyspaceOutcome, ListKeyspacesRequest, ListRetiredRequest, RetireManyRequest,
+    RetireRequest, UndeleteRequest,
 };
+use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
 use super::{BATCH, RESPONSE_TIMEOUT, Tally, send_all};
+use crate::client::pending::{deleted_id, until_settled};
 use crate::connect::{Retry, StoreChannel, ask, ask_any};
 use crate::keyspace::list_file::{self, Entry};
 use crate::output::Hex;
@@ -116,6 +119,34 @@ impl Plan {
         }
         Ok(plan)
     }
+
+    /// Plans again the deletions by id that an earlier command has left pending. `ids` has the list's names with their ids.
+    async fn repeat_unfinished(
+        &mut self,
+        ids: &BTreeSet<(String, u64)>,
+        global: &Global,
+    ) -> anyhow::Result<()> {
+        let channel = &ask_any(global, Retry::Always, async |channel| Ok(Response::new(channel))).await?;
+        let check = async |outcome: KeyspaceOutcome| {
+            let asked = timeout(RESPONSE_TIMEOUT, unfinished_deletion(channel.clone(), outcome.name.clone()));
+            let id = if outcome.unchanged { asked.await? } else { None };
+            anyhow::Ok((id.filter(|id| ids.contains(&(outcome.name.clone(), *id))), outcome))
+        };
+        let mut checked =
+            stream::iter(std::mem::take(&mut self.settled)).map(check).buffered(CALLS_IN_FLIGHT_MAX);
+        while let Some(result) = checked.next().await {
+            match result? {
+                (Some(id), outcome) => self.by_id.push((outcome.name, id)),
+                (None, outcome) => self.settled.push(outcome),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Asks a store for the [`deleted_id`] of a keyspace.
+async fn unfinished_deletion(channel: StoreChannel, name: String) -> Option<u64> {
+    deleted_id(&AdminClient::new(channel).describe_keyspace(DescribeKeyspaceRequest { name }).await.err()?)
 }
 
 async fn ids_by_name(global: &Global) -> anyhow::Result<BTreeMap<String, Ids>> {
@@ -149,9 +180,12 @@ async fn call_each(
     let channel = ask_any(global, Retry::Always, async |channel| Ok(Response::new(channel))).await?;
     let (client, call) = (&KeyspacesClient::new(channel), &call);
     let calls = stream::iter(keyspaces).map(|(name, id)| async move {
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call(client.clone(), name.clone(), id)).await;
-        let timed_out = |_| Err(Status::unavailable(format!("no response within {RESPONSE_TIMEOUT:?}")));
-        (name, id, response.unwrap_or_else(timed_out))
+        let response = until_settled(global.timeout, async || {
+            let timed_out = |_| Err(Status::unavailable(format!("no response within {RESPONSE_TIMEOUT:?}")));
+            timeout(RESPONSE_TIMEOUT, call(client.clone(), name.clone(), id)).await.unwrap_or_else(timed_out)
+        });
+        let response = response.await.unwrap_or_else(|pending| Err(Status::unavailable(pending.to_string())));
+        (name, id, response)
     });
     let mut responses = calls.buffered(CALLS_IN_FLIGHT_MAX);
     while let Some((name, id, response)) = responses.next().await {
@@ -199,7 +233,9 @@ pub(crate) async fn delete(
     if !is_confirmed {
         confirm(&entries, purge)?;
     }
-    let plan = Plan::new(entries, |id, ids| deletion_step(id, ids, purge), global).await?;
+    let ids: BTreeSet<_> = entries.iter().filter_map(|entry| Some((entry.name.clone(), entry.id?))).collect();
+    let mut plan = Plan::new(entries, |id, ids| deletion_step(id, ids, purge), global).await?;
+    plan.repeat_unfinished(&ids, global).await?;
     let mut tally = Tally::new(total);
     tally.add(plan.settled);
     let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));

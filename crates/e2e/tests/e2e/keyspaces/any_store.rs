@@ -129,5 +129,10 @@ async fn commands_give_the_same_result_at_every_store() {
     assert_eq!(described, json!([null, null]));
     let refusal = try_at(&cluster, others[0], "status --group solo-0").expect_err("no replica responds");
     assert!(refusal.contains("pontoon explain solo-0"), "{refusal}");
+    // The deletion is pending until that store knows of it.
+    let refusal =
+        try_at(&cluster, others[0], "keyspace delete solo-0 --yes --timeout=3s").expect_err("it is pending");
+    assert!(refusal.contains(&format!("{} may still serve solo-0", name(dead))), "{refusal}");
+    cluster.restart(dead);
     at(&cluster, others[0], "keyspace delete solo-0 --yes").await;
 }

@@ -31,14 +31,14 @@ use super::{Ca, start_with_tls};
 
 /// The part of its request that a call has sent before its credential is revoked or expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sent {
+pub(super) enum Sent {
     Headers,
     /// The headers and the message, but not the end of the stream.
     Message,
 }
 
 /// A unary call whose request is not complete yet.
-struct Held {
+pub(super) struct Held {
     what: String,
     messages: mpsc::Sender<DynamicMessage>,
     unsent: Option<DynamicMessage>,
@@ -46,7 +46,7 @@ struct Held {
 }
 
 impl Held {
-    async fn open(
+    pub(super) async fn open(
         channel: &Channel,
         (cli, keyspace): (&Cli, &str),
         path: &'static str,
@@ -82,7 +82,7 @@ impl Held {
     }
 
     /// Completes the request, and returns the call's name and status code.
-    async fn complete(self) -> (String, Code) {
+    pub(super) async fn complete(self) -> (String, Code) {
         if let Some(message) = self.unsent {
             let _ = self.messages.send(message).await;
         }

@@ -12,6 +12,7 @@ use pontoon_proto::etcdserverpb::{
 use pontoon_proto::v1::RewindAction;
 
 use super::{KeyspaceMachine, LeaseChange};
+use crate::access::{Admission, OUTDATED};
 use crate::auth::{self, Caller};
 use crate::command::{Command, RestoreStep, decode_wrapped, encode_reply};
 use crate::engine::stop::Stop;
@@ -38,9 +39,19 @@ impl KeyspaceMachine {
         Ok(result)
     }
 
-    /// Executes a command, unless its idempotency key shows that it was executed before.
+    /// Executes a command, unless it was authorized before the last access barrier, or its idempotency key shows that it was
+    /// executed before.
     pub(super) fn execute_once(&mut self, command: &Bytes, entry: &Entry) -> Result<Bytes, Stop> {
-        let (id, command) = IdempotencyKey::split(command);
+        let (id, command) = match Admission::of(command, self.writer.control.access_revision()) {
+            Admission::Execute(command) => IdempotencyKey::split(&command),
+            Admission::Outdated => return Ok(OUTDATED),
+            Admission::Barrier(revision) => {
+                let write = self.writer.control_mut().set_access_revision(revision);
+                self.writer.write_control(vec![write]);
+                self.shared.gate().raise(revision);
+                return Ok(Bytes::new());
+            }
+        };
         let Some(id) = id else { return self.execute(&command, entry, entry.wants_reply) };
         match self.writer.check_duplicate(id, entry.index)? {
             Verdict::New => {

@@ -9,6 +9,7 @@ use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::request_op::Request;
 
 use super::KeyspaceMachine;
+use crate::access::Admission;
 use crate::command::{Command, decode_wrapped};
 use crate::db;
 use crate::idempotency_key::IdempotencyKey;
@@ -44,7 +45,9 @@ impl KeyspaceMachine {
         {
             return None;
         }
-        let (None, command) = IdempotencyKey::split(entry.command.as_ref()?) else { return None };
+        let admission = Admission::of(entry.command.as_ref()?, self.writer.control.access_revision());
+        let Admission::Execute(command) = admission else { return None };
+        let (None, command) = IdempotencyKey::split(&command) else { return None };
         let decoded = decode_wrapped(&command).ok().filter(|(_, _, command)| self.is_small(command))?;
         let reply = self.execute_decoded(decoded, entry, entry.wants_reply).ok()?;
         (self.writer.meta.applied, self.writer.meta.term) = (entry.index, entry.term);

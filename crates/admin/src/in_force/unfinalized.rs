@@ -1,0 +1,57 @@
+//! Awaits a change while the cluster version is below 0.5. No group's log can have a barrier then, so a change that takes access away
+//! is in force only once every store has applied it.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pontoon_node::meta::{META_GROUP, StoreRecord};
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Status;
+
+use super::{LAGGING_WAIT_MAX, WAIT_MAX, patience, pending_error, store_names};
+use crate::AdminService;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl AdminService {
+    /// Waits until the other stores have applied as much of the registry's log as this one. Unless that `is_required`, it waits only
+    /// briefly, and only for responsive stores.
+    pub(super) async fn await_all_stores(&self, is_required: bool) -> Result<(), Status> {
+        let registry = self.registry();
+        let (Some(meta), Some((index, _))) = (&registry.meta, self.node.progress(META_GROUP)) else {
+            return Ok(());
+        };
+        let wait = patience().unwrap_or(WAIT_MAX);
+        let deadline = Instant::now() + if is_required { wait } else { wait.min(LAGGING_WAIT_MAX) };
+        // A store that has never announced itself has no earlier rights to serve by.
+        let is_awaited = |store: &&StoreRecord| {
+            store.store != self.header.store.0
+                && store.lineage != 0
+                && meta.on(store.store).is_some()
+                && (is_required || self.keeps_up(store.store))
+        };
+        let lags = async |store: u64| {
+            let has_applied = async || {
+                let positions = self.positions_at(store, Some(meta)).await.unwrap_or_default();
+                positions.iter().any(|(_, position)| position.applied >= Some(index.0))
+            };
+            let applied = async {
+                while !has_applied().await {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            timeout_at(deadline, applied).await.is_err().then_some(store)
+        };
+        let awaited: Vec<_> =
+            registry.stores.values().filter(is_awaited).map(|store| lags(store.store)).collect();
+        let lagging: Vec<_> = join_all(awaited).await.into_iter().flatten().collect();
+        if lagging.is_empty() || !is_required {
+            return Ok(());
+        }
+        Err(pending_error(format!(
+            "a change of access is recorded, but still pending: {} may still serve as before. Until the upgrade to 0.5 is finalized, \
+             every store must confirm such a change; start or remove the stores that are down, and retry",
+            store_names(&registry, lagging)
+        )))
+    }
+}
