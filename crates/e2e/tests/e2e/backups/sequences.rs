@@ -1,6 +1,6 @@
 //! Random sequences of operator commands against a model, on two secure clusters and a standby of the first.
 //!
-//! `docs/src/contributing/ownership.md` lists the properties and the variables that choose a sequence.
+//! `docs/src/contributing/sequences.md` lists the properties and the variables that choose a sequence.
 //!
 //! | file | job |
 //! |---|---|
