@@ -18,6 +18,7 @@ mod limits;
 mod mirrored_operators;
 mod move_record;
 mod moves;
+mod name_floor_changes;
 mod name_floors;
 mod online_recovery;
 mod operator_changes;

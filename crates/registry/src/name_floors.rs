@@ -10,9 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::commands::MetaReply;
 use super::pages::Pages;
-use super::records::{GroupKind, Registry};
 
 /// The most released names that are remembered one by one. Beyond that, the oldest quarter is merged into one floor for all new
 /// keyspaces.
@@ -159,11 +157,15 @@ impl NameFloors {
         self.floors.insert(group, self.floors.get(&group).map_or(floor, |earlier| earlier.and(floor)));
     }
 
+    pub(super) fn of_group(&self, group: u64) -> Option<NameFloor> {
+        self.floors.get(&group).copied()
+    }
+
     pub(super) fn remove_group(&mut self, group: u64) {
         self.floors.remove(&group);
     }
 
-    fn record(&mut self, position: NamePosition) {
+    pub(super) fn record(&mut self, position: NamePosition) {
         let NamePosition { group, names, revision, term, has_left, passed_floor } = position;
         let mut floor = NameFloor { serial: self.next_serial(), revision, term, has_left, is_guess: false };
         // The keyspace may pass its own floor before it releases the names.
@@ -228,37 +230,6 @@ impl RecordPositions {
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         self.encode_to_vec().into()
-    }
-}
-
-impl Registry {
-    /// The floor of a keyspace; `None` if none of its names has led to another keyspace.
-    #[must_use]
-    pub fn name_floor(&self, group: u64) -> Option<NameFloor> {
-        self.groups.name_floors.floors.get(&group).copied()
-    }
-
-    /// Gives a keyspace the floor of its name, after it was created or undeleted.
-    pub(super) fn take_name(&mut self, group: u64, is_new: bool) {
-        let Some(record) = self.groups.get(&group).filter(|it| it.kind() == GroupKind::Kv) else { return };
-        let (name, aliases) = (record.name.clone(), record.aliases().to_vec());
-        let floors = &mut self.groups.name_floors;
-        floors.take_name(group, &name);
-        for alias in &aliases {
-            floors.take_alias(group, alias);
-        }
-        if is_new {
-            floors.guess(group, &name);
-        }
-    }
-
-    /// Returns `None` if the bytes are not a [`RecordPositions`].
-    pub(super) fn apply_positions(&mut self, command: &[u8]) -> Option<MetaReply> {
-        let command = RecordPositions::decode(command).ok().filter(|it| !it.positions.is_empty())?;
-        for position in command.positions {
-            self.groups.name_floors.record(position);
-        }
-        Some(MetaReply::default())
     }
 }
 

@@ -2,7 +2,7 @@ use pontoon_proto::v1::SetKeyspaceRequest;
 
 use super::*;
 use crate::meta_command::{Change, ConfigureGroup, CreateGroup, RetireGroup, UndeleteGroup};
-use crate::{MetaCommand, Retirement, StoreRecord};
+use crate::{GroupKind, MetaCommand, Registry, Retirement, StoreRecord};
 
 fn registry() -> Registry {
     Registry::bootstrap([StoreRecord { store: 1, ..StoreRecord::default() }])
