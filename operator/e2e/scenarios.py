@@ -1,5 +1,6 @@
 """The controller's behaviour, one function for each topic."""
 
+import hashlib
 import json
 import random
 import time
@@ -7,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from launcher import Failed, run, until
-from rig import STORES, Object, Rig, decode, sign
+from rig import STORE_LABELS, STORES, Object, Rig, decode, sign
 from tenant import API, Client, EtcdctlClient, Keyspace
 
 SECRETS = "/api/v1/namespaces/team-a/secrets"
@@ -212,6 +213,43 @@ def kamaji_namespace(rig: Rig) -> None:
     assert not rig.api.find(secret)
 
 
+def recreated_namespace(rig: Rig) -> None:
+    """A namespace inherits nothing from an earlier one of its name, until an administrator grants it that one's tag."""
+    path, namespace = "/api/v1/namespaces/reused", {"metadata": {"name": "reused"}}
+    rig.api.call("POST", "/api/v1/namespaces", namespace)
+    first = Keyspace(rig, "control", "reused")
+    client, name = first.client(), first.status()["keyspaceName"]
+    client.put("k", "first tenant")
+    first.delete()
+    legacy = f"reused-old-{hashlib.sha256(b'reused').hexdigest()[:16]}-11111111"
+    rig.pontoon("keyspace", "create", legacy)
+    rig.api.call("DELETE", path)
+    rig.api.call("PUT", f"{path}/finalize", rig.api.call("GET", path) | {"spec": {"finalizers": []}})
+    until("the new namespace", lambda: rig.api.call("POST", "/api/v1/namespaces", namespace))
+
+    for kind, keyspace in [("existing", name), ("clone", name), ("backup", name), ("existing", legacy)]:
+        resource = Keyspace(rig, kind, "reused", source={kind: {"keyspaceName": keyspace}}, deletionPolicy="Delete")
+        resource.wait("Forbidden")
+        resource.delete()
+    assert {name, legacy} <= keyspace_names(rig) and Keyspace(rig, "control", "reused").client().get("k") is None
+
+    # A resource keeps the keyspace that release 0.4 gave it, which the owner of the keyspace's Service shows.
+    holder = Keyspace(rig, "holder", "reused", source={"existing": {"keyspaceName": legacy}})
+    labels = {"pontoon.dev/owner-uid": rig.api.call("GET", holder.path)["metadata"]["uid"]}
+    service = {"metadata": {"name": legacy, "labels": labels}, "spec": {"selector": STORE_LABELS, "ports": [{"name": "client", "port": 2379}]}}
+    rig.api.call("POST", f"/api/v1/namespaces/{STORES}/services", service)
+    holder.change(quota="1Gi")
+    holder.client().put("k", "kept")
+    assert Keyspace(rig, "copy", "reused", source={"clone": {"name": "holder"}}).client().get("k") == "kept"
+
+    adopter = Keyspace(rig, "adopter", "reused", source={"existing": {"keyspaceName": name}})
+    message = next(it["message"] for it in adopter.wait("Forbidden")["conditions"] if it["type"] == "Ready")
+    rig.helm("upgrade", message.split()[-1])
+    rig.controller.kill()
+    rig.start_controller()
+    assert adopter.client().get("k") == "first tenant"
+
+
 def restored_cluster(rig: Rig) -> None:
     """Recreates resources as Velero does: with new UIDs and no status, and with the objects that they owned."""
     resources = [Keyspace(rig, name) for name in ["annotated", "bare"]]
@@ -365,4 +403,4 @@ def scaling(rig: Rig) -> None:
 
 ALL = [settings, renewal, deletion, replaced_keyspace, tenancy, layouts, kamaji_namespace, clone_and_backup, import_etcd]
 # These affect every resource, so they run alone.
-EXCLUSIVE = [restored_cluster, kills, scaling]
+EXCLUSIVE = [recreated_namespace, restored_cluster, kills, scaling]

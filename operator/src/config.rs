@@ -31,10 +31,10 @@ pub struct Config {
     /// Watch only these namespaces [default: all]
     #[arg(long, value_name = "NAMESPACE,..", value_delimiter = ',')]
     pub namespaces: Vec<String>,
-    /// Let a namespace adopt, clone and restore a keyspace that was not created for it
+    /// Let a namespace, by UID or name, adopt, clone and restore a keyspace that was not created for it, or all with a tag
     #[arg(long, value_name = "NAMESPACE=KEYSPACE", value_parser = pair)]
     pub grant: Vec<(String, String)>,
-    /// Let these namespaces import from an etcd without a client certificate
+    /// Let these namespaces import from an etcd without a client certificate; --store-namespace needs it for any import
     #[arg(long, value_name = "NAMESPACE,..", value_delimiter = ',')]
     pub import_without_certificate: Vec<String>,
     /// The backup that resources may restore from: s3://BUCKET/PREFIX, gs://... or az://...

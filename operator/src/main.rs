@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `resource.rs`, `units.rs` | the resource's types; sizes and durations |
-//! | `naming.rs` | keyspace names, which record the owning namespace |
+//! | `naming.rs`, `tenancy.rs` | keyspace names, which record the owning namespace; the keyspaces that a namespace may use |
 //! | `shards.rs` | further keyspaces of a resource, for `--etcd-servers-overrides` |
 //! | `controller.rs` | the watch, scheduling and back-off |
 //! | `reconcile.rs` | one pass over one resource; the finalizer |
@@ -42,6 +42,7 @@ mod settings;
 mod shards;
 mod source;
 mod store_certificates;
+mod tenancy;
 mod units;
 
 use std::process::ExitCode;

@@ -95,6 +95,11 @@ impl Owned {
         object.labels().get(OWNER_LABEL).is_some_and(|uid| *uid == self.owner_uid || has_same_owner_name)
     }
 
+    /// Returns the UID of the resource that owns the object, whichever that is; `None` if there is no such object.
+    pub async fn owner_uid(&self) -> kube::Result<Option<String>> {
+        Ok(self.api.get_opt(&self.name).await?.and_then(|object| object.labels().get(OWNER_LABEL).cloned()))
+    }
+
     /// Removes the controller's finalizer from the object.
     async fn release(&self, object: &DynamicObject) -> kube::Result<()> {
         let others: Vec<_> = object.finalizers().iter().filter(|it| *it != FINALIZER).collect();
@@ -106,7 +111,7 @@ impl Owned {
         Ok(())
     }
 
-    /// Returns whether the object's namespace is being deleted. A dry run shows that without the right to read namespaces.
+    /// Returns whether the object's namespace is being deleted.
     async fn is_namespace_terminating(&self) -> kube::Result<bool> {
         let dry_run = PostParams { dry_run: true, ..Default::default() };
         match self.api.create(&dry_run, &DynamicObject::new(&self.name, &self.kind)).await {

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Namespace;
 use kube::Api;
 use kube::api::Patch;
 use serde_json::json;
 
 use crate::cluster::{Cluster, Connector, Described};
 use crate::config::Config;
-use crate::failure::{Failure, Reason, Result};
+use crate::failure::Result;
 use crate::jobs::Jobs;
-use crate::naming;
 use crate::objects::Owned;
 use crate::resource::{FINALIZER, KEYSPACE_NAME, Keyspace, ShardStatus, Status};
 
@@ -42,7 +42,10 @@ impl<'a> Pass<'a> {
     /// Reads the resource from the API server: a cached copy could lack the previous pass's status. `None` if it is gone.
     pub async fn begin(shared: &'a Shared, namespace: &str, name: &str) -> Result<Option<Self>> {
         let api = Api::<Keyspace>::namespaced(shared.kube.clone(), namespace);
-        let Some(resource) = api.get_opt(name).await? else { return Ok(None) };
+        let Some(mut resource) = api.get_opt(name).await? else { return Ok(None) };
+        // A namespace outlives its resources. If it has been replaced since, every write of the resource fails.
+        let namespace = Api::<Namespace>::all(shared.kube.clone()).get_metadata(namespace).await?;
+        resource.namespace_uid = namespace.metadata.uid.unwrap_or_default();
         let (cluster, keyspace, saved) =
             (shared.connector.get()?, resource.keyspace_name(), resource.status.clone());
         Ok(Some(Self { shared, cluster, api, resource, keyspace, saved }))
@@ -79,21 +82,12 @@ impl<'a> Pass<'a> {
         (status.endpoint, status.shards) = (Some(endpoint), shards);
     }
 
-    /// Fails unless the resource's namespace may use this keyspace. The error does not reveal whether the keyspace exists.
-    pub fn authorize(&self, keyspace: &str) -> Result<()> {
-        let namespace = self.resource.namespace();
-        let is_granted =
-            self.shared.config.grant.iter().any(|(to, name)| to == namespace && name == keyspace);
-        if is_granted || naming::belongs_to(keyspace, namespace) {
-            return Ok(());
-        }
-        Err(Failure::new(
-            Reason::Forbidden,
-            format!(
-                "the keyspace {keyspace} was not created for the namespace {namespace}; an administrator can add it to the \
-                 chart's operator.grants"
-            ),
-        ))
+    /// Lists the resources of this resource's namespace.
+    pub async fn neighbours(&self) -> Result<Vec<Keyspace>> {
+        let all = self.api.list(&Default::default()).await?.into_iter();
+        Ok(all
+            .map(|other| Keyspace { namespace_uid: self.resource.namespace_uid.clone(), ..other })
+            .collect())
     }
 
     /// Writes the status if it has changed. Fails if the resource has changed or was recreated since the pass began.

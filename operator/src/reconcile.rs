@@ -13,7 +13,7 @@ use crate::objects::Owned;
 use crate::pass::{CLIENT_PORT, Pass, Shared};
 use crate::resource::{ACCEPT_ID, DeletionPolicy, Layout};
 use crate::source::{self, Progress};
-use crate::{credentials, health, layout, settings, units};
+use crate::{credentials, health, layout, settings, tenancy, units};
 
 /// The delay until the next reconciliation while a resource waits for an operation to finish.
 const POLL: Duration = Duration::from_secs(2);
@@ -84,7 +84,7 @@ async fn apply(pass: &mut Pass<'_>) -> Result<Duration> {
 async fn bound(pass: &Pass<'_>) -> Result<Vec<Described>> {
     let mut keyspaces = Vec::new();
     for keyspace in pass.resource.keyspace_names() {
-        pass.authorize(&keyspace)?;
+        tenancy::authorize(pass, &keyspace).await?;
         keyspaces.push(pass.cluster.describe(&keyspace).await?.ok_or_else(|| {
             let message =
                 format!("the keyspace {keyspace} was deleted; `pontoon keyspace undelete` may bring it back");
@@ -259,8 +259,10 @@ async fn finalize(pass: &mut Pass<'_>) -> Result<()> {
         }
     }
     let (names, mut keyspaces) = (pass.resource.keyspace_names(), Vec::new());
-    for name in names.iter().filter(|name| pass.authorize(name).is_ok()) {
-        keyspaces.extend(pass.cluster.describe(name).await?);
+    for name in &names {
+        if tenancy::may_use(pass, name).await? {
+            keyspaces.extend(pass.cluster.describe(name).await?);
+        }
     }
     let status = &pass.resource.status;
     // A keyspace that was created but never published in the status holds no tenant data, so it is

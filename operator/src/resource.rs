@@ -6,6 +6,7 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use serde::{Deserialize, Serialize};
 
+use crate::naming::Tenant;
 use crate::settings::Definition;
 use crate::shards::Shard;
 use crate::{naming, units};
@@ -26,6 +27,9 @@ pub struct Keyspace {
     pub metadata: ObjectMeta,
     pub spec: Spec,
     pub status: Status,
+    /// The UID of the resource's namespace. A [`Pass`](crate::pass::Pass) sets it.
+    #[serde(skip)]
+    pub namespace_uid: String,
 }
 
 impl kube::Resource for Keyspace {
@@ -201,26 +205,42 @@ impl Keyspace {
         self.metadata.uid.as_deref().unwrap_or_default()
     }
 
+    pub fn tenant(&self) -> Tenant<'_> {
+        Tenant { namespace: self.namespace(), uid: &self.namespace_uid }
+    }
+
     /// Whether the keyspace existed before this resource did.
     pub fn adopts(&self) -> bool {
         matches!(self.spec.source, Some(Source::Existing(_)))
             || self.keyspace_name() != self.new_keyspace_name()
     }
 
-    fn new_keyspace_name(&self) -> String {
+    fn name_with(&self, tag: &str) -> String {
         let longest_suffix = self.spec.shards.iter().map(|shard| shard.suffix().len()).max();
-        naming::keyspace_name(self.namespace(), self.name(), self.uid(), longest_suffix.unwrap_or(0))
+        naming::keyspace_name(self.namespace(), self.name(), tag, self.uid(), longest_suffix.unwrap_or(0))
+    }
+
+    /// The name of the keyspace that the controller of release 0.4 created for this resource, if it did.
+    pub fn legacy_keyspace_name(&self) -> String {
+        self.name_with(&self.tenant().legacy_tag())
+    }
+
+    /// The name of the keyspace that is created for this resource. One that release 0.4 has begun keeps its name.
+    fn new_keyspace_name(&self) -> String {
+        let legacy =
+            Some(self.legacy_keyspace_name()).filter(|name| self.status.keyspace_name.as_ref() == Some(name));
+        legacy.unwrap_or_else(|| self.name_with(&self.tenant().tag()))
     }
 
     /// The keyspace that the status or the annotation records. A tenant may be able to write both, so they count only if they
-    /// name a keyspace that was created for this namespace and name.
+    /// name a keyspace that was created for a resource of this namespace and name, and they authorize nothing.
     pub fn recorded_keyspace_name(&self) -> Option<&String> {
         let bound = self.status.keyspace_name.as_ref().filter(|_| self.status.keyspace_id.is_some());
         let annotated = self.metadata.annotations.as_ref().and_then(|all| all.get(KEYSPACE_NAME));
         bound
             .into_iter()
             .chain(annotated)
-            .find(|name| naming::differ_at_most_in_uid(name, &self.new_keyspace_name()))
+            .find(|name| naming::differ_at_most_in_uids(name, &self.new_keyspace_name()))
     }
 
     /// The keyspace's name in Pontoon.
@@ -285,13 +305,25 @@ mod tests {
 
     #[test]
     fn a_restored_resource_adopts_only_a_keyspace_of_its_namespace_and_name() {
-        let old = naming::keyspace_name("team", "a", "11111111", 0);
+        let tag = Tenant { namespace: "team", uid: "earlier" }.tag();
+        let old = naming::keyspace_name("team", "a", &tag, "11111111", 0);
         let restored = |namespace: &str, name: &str| -> Keyspace {
             let metadata = serde_json::json!({ "namespace": namespace, "name": name, "uid": "22222222", "annotations": { KEYSPACE_NAME: old } });
             serde_json::from_value(serde_json::json!({ "metadata": metadata })).unwrap()
         };
         assert!(restored("team", "a").adopts() && restored("team", "a").keyspace_name() == old);
         assert!(!restored("team", "b").adopts() && !restored("other", "a").adopts());
+    }
+
+    #[test]
+    fn a_keyspace_that_release_0_4_has_begun_keeps_its_name() {
+        let metadata = serde_json::json!({ "namespace": "default", "name": "a", "uid": "22222222" });
+        let mut resource: Keyspace =
+            serde_json::from_value(serde_json::json!({ "metadata": metadata })).unwrap();
+        let legacy = "default-a-37a8eec1ce19687d-22222222";
+        assert_ne!(resource.keyspace_name(), legacy);
+        resource.status.keyspace_name = Some(legacy.into());
+        assert!(resource.keyspace_name() == legacy && !resource.adopts());
     }
 
     #[test]
@@ -306,7 +338,9 @@ mod tests {
         let names = resource.keyspace_names();
         assert_eq!(names.iter().map(String::len).collect::<Vec<_>>(), [27, 34, 63]);
         assert_eq!(names[1], format!("{}-events", names[0]));
-        assert!(names.iter().all(|name| name.starts_with('n') && naming::belongs_to(name, &namespace)));
+        assert!(
+            names.iter().all(|name| name.starts_with('n') && naming::belongs_to(name, resource.tenant()))
+        );
         assert_eq!(resource.bound_id(&names[1]), None);
     }
 

@@ -261,7 +261,8 @@ mod tests {
         let update = of(json!({"aliases": ["new.team.svc.cluster.local"]})).remove(0).unwrap();
         assert_eq!(update.add_aliases, ["new.team.svc.cluster.local"]);
         assert_eq!(update.remove_aliases, ["old.team.svc"]);
-        let reserving = format!("{}.team.svc", naming::keyspace_name("other", "a", "11111111", 0));
+        let reserving =
+            format!("{}.team.svc", naming::keyspace_name("other", "a", "0123456789abcdef", "11111111", 0));
         for foreign in ["etcd.other.svc", "etcd.team.example", "team.svc", &reserving] {
             assert!(of(json!({"aliases": [foreign]}))[0].is_err(), "{foreign}");
         }

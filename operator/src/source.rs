@@ -13,7 +13,7 @@ use crate::failure::{Failure, Reason, Result};
 use crate::jobs::{Invocation, State};
 use crate::pass::Pass;
 use crate::resource::{Backup, Etcd, KEYSPACE_NAME, Reference, Source};
-use crate::{naming, units};
+use crate::{naming, tenancy, units};
 
 pub enum Progress {
     /// The main keyspace, then the shards.
@@ -37,7 +37,7 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
     let Some(source) = pass.resource.spec.source.clone() else {
         let mut keyspaces = Vec::new();
         for name in pass.resource.keyspace_names() {
-            pass.authorize(&name)?;
+            tenancy::authorize(pass, &name).await?;
             keyspaces.push(ensure_exists(pass, &name).await?);
         }
         return Ok(Progress::Complete(keyspaces));
@@ -86,7 +86,7 @@ async fn refuse_to_abandon(pass: &Pass<'_>) -> Result<()> {
     }
     let mut earlier = Vec::new();
     for name in pass.cluster.keyspace_names().await? {
-        if naming::differ_at_most_in_uid(&name, &pass.keyspace)
+        if naming::differ_at_most_in_uids(&name, &pass.keyspace)
             && pass
                 .cluster
                 .describe(&name)
@@ -97,7 +97,7 @@ async fn refuse_to_abandon(pass: &Pass<'_>) -> Result<()> {
         }
     }
     if !earlier.is_empty() {
-        let others = pass.api.list(&Default::default()).await?;
+        let others = pass.neighbours().await?;
         earlier.retain(|name| {
             others.iter().all(|other| other.status.keyspace_id.is_none() || other.keyspace_name() != *name)
         });
@@ -168,7 +168,9 @@ async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
 /// Claims an existing keyspace and its shards, unless another resource has one of them.
 async fn adopt(pass: &mut Pass<'_>) -> Result<Vec<Described>> {
     let names = pass.resource.keyspace_names();
-    names.iter().try_for_each(|name| pass.authorize(name))?;
+    for name in &names {
+        tenancy::authorize(pass, name).await?;
+    }
     let _exclusive = pass.shared.adoption.lock().await;
     let main = existing(pass, &pass.keyspace).await.map_err(|mut failure| {
         if failure.reason == Reason::KeyspaceMissing && pass.resource.recorded_keyspace_name().is_some() {
@@ -177,7 +179,7 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Vec<Described>> {
         }
         failure
     })?;
-    for other in pass.api.list(&Default::default()).await? {
+    for other in pass.neighbours().await? {
         if (!other.adopts() || other.status.keyspace_id.is_some())
             && let Some(held) = other.keyspace_names().iter().find(|held| names.contains(held))
         {
@@ -251,7 +253,7 @@ async fn resolve(pass: &Pass<'_>, reference: &Reference) -> Result<(String, Opti
         }
         None => (reference.keyspace_name.clone().unwrap_or_default(), None),
     };
-    pass.authorize(&keyspace)?;
+    tenancy::authorize(pass, &keyspace).await?;
     Ok((keyspace, id))
 }
 
@@ -315,6 +317,14 @@ async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
 
 async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
     let namespace = pass.resource.namespace();
+    let is_trusted = pass.shared.config.import_without_certificate.iter().any(|it| it == namespace);
+    if namespace == pass.shared.config.store_namespace && !is_trusted {
+        return Err(Failure::new(
+            Reason::Forbidden,
+            "an import in the stores' namespace could use the admin's Secret to copy any keyspace; use another namespace, or have \
+             an administrator add this one to the chart's operator.importWithoutCertificate",
+        ));
+    }
     let mut data = Default::default();
     if let Some(name) = &etcd.secret_name {
         let secret = Api::<Secret>::namespaced(pass.shared.kube.clone(), namespace).get_opt(name).await?;
@@ -327,7 +337,7 @@ async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
     // tenant could otherwise copy any etcd that only a NetworkPolicy protects.
     let has_certificate = TLS_FILES.iter().all(|file| data.contains_key(*file))
         && etcd.endpoints.iter().all(|url| url.starts_with("https://"));
-    if !has_certificate && !pass.shared.config.import_without_certificate.iter().any(|it| it == namespace) {
+    if !has_certificate && !is_trusted {
         return Err(Failure::new(
             Reason::Forbidden,
             "an import needs https endpoints and a Secret with ca.crt, tls.crt and tls.key, unless an administrator adds the \

@@ -28,6 +28,8 @@ metadata:
 rules:
   - { apiGroups: [pontoon.dev], resources: [keyspaces], verbs: [get, list, watch, patch] }
   - { apiGroups: [pontoon.dev], resources: [keyspaces/status], verbs: [patch] }
+  # A namespace's UID identifies its tenant. A RoleBinding grants this for its own namespace.
+  - { apiGroups: [""], resources: [namespaces], verbs: [get] }
   # The controller reads Secrets only by name.
   - { apiGroups: [""], resources: [secrets], verbs: [get, create, patch, delete] }
 {{- range $operator.namespaces | default (list "") }}
