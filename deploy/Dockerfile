@@ -11,7 +11,8 @@ ARG RUST_IMAGE=rust:1.95-bookworm
 # The base of all images; `deploy/local-image` uses only this stage. It has no shell and no shared libraries.
 FROM scratch AS base
 USER 65532:65532
-# Inside a container the loopback address would be of no use. Flags of `docker run` win over these.
+# Inside a container the loopback address would be of no use. On these addresses, a store starts only with mutual TLS or with
+# PONTOON_INSECURE=true. Flags of `docker run` win over these variables.
 ENV PONTOON_DATA_DIR=/data \
     PONTOON_LISTEN_CLIENT=0.0.0.0:2379 \
     PONTOON_LISTEN_PEER=0.0.0.0:2380 \

@@ -2,7 +2,7 @@
 #     docker compose up -d
 #     docker compose exec n1 /pontoon status
 # docs/src/containers.md shows how to connect clients, add a backup, replace a lost volume and upgrade.
-# Clients: 127.0.0.1:2379, 127.0.0.1:22379, 127.0.0.1:32379. Metrics: the same, two higher, without TLS or a login.
+# Clients: 127.0.0.1:2379, 127.0.0.1:22379, 127.0.0.1:32379. Metrics: the same, two higher. Both need a certificate.
 # The ports are published on the loopback address only, and the peer port not at all.
 
 x-image: &image
@@ -21,6 +21,8 @@ x-store: &store
   command:
     - serve
     - --config=/etc/pontoon/pontoon.toml
+    # The configuration files of release 0.4 lack this setting.
+    - --metrics-client-ca=/etc/pontoon/ca.pem
     # The backup's key has one copy. A cluster without a backup does not read it.
     - --encryption-key=/admin/backup.key
     # A store with an empty volume replaces its predecessor.
@@ -41,7 +43,6 @@ x-issuer: &issuer
   environment:
     PONTOON_OUT_DIR: /cluster
     PONTOON_CHOWN: "65532:65532"
-    PONTOON_OPEN_METRICS: "true"
   network_mode: none
   healthcheck: { disable: true }
   volumes:

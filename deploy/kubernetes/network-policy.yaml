@@ -15,7 +15,7 @@ spec:
       from:
         - podSelector:
             matchLabels: { app.kubernetes.io/name: pontoon }
-    # The metrics name keyspaces and need no login.
+    # The metrics.
     - ports: [{ port: 2381 }]
       from:
         - namespaceSelector:

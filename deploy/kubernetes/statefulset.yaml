@@ -17,6 +17,7 @@ spec:
       labels: { app.kubernetes.io/name: pontoon }
       annotations:
         prometheus.io/scrape: "true"
+        prometheus.io/scheme: https
         prometheus.io/port: "2381"
     spec:
       # SIGTERM hands leaderships over and ends within some seconds; this is how long it may take at most.
@@ -57,6 +58,7 @@ spec:
             - --initial-cluster-state=auto
             - --cluster-token=kubernetes
             - --listen-admin=unix:/run/pontoon/admin.sock
+            - --initial-admin=admin
             - --tls-cert=/tls/client/tls.crt
             - --tls-key=/tls/client/tls.key
             - --tls-ca=/tls/client/ca.crt
@@ -64,6 +66,8 @@ spec:
             - --tls-peer-cert=/tls/peer/tls.crt
             - --tls-peer-key=/tls/peer/tls.key
             - --tls-peer-ca=/tls/peer/ca.crt
+            # The metrics name keyspaces. The probes need no certificate.
+            - --metrics-client-ca=/tls/client/ca.crt
           env:
             # For `kubectl exec POD -- /pontoon COMMAND`.
             - { name: PONTOON_ENDPOINTS, value: "unix:/run/pontoon/admin.sock" }

@@ -152,7 +152,7 @@ fn client_config(
     let builder = policy
         .builder(ClientConfig::builder_with_provider)
         .dangerous()
-        .with_custom_certificate_verifier(authorities(authority)?);
+        .with_custom_certificate_verifier(authorities(authority, policy)?);
     let mut config = match certificate {
         None => builder.with_no_client_auth(),
         Some(certificate) => builder

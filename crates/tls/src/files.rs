@@ -8,6 +8,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use crate::crypto::{SUPPORTED, provider};
+use crate::policy::TlsPolicy;
+use crate::summary::Summary;
 use crate::verify::{Authorities, is_supported_key, parse};
 
 /// The paths of a certificate and its key.
@@ -66,8 +68,15 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 /// Reads the CAs in a file. A bundle may include CAs with unsupported keys, but not only those.
-pub(crate) fn authorities(path: &Path) -> Result<Arc<Authorities>, TlsError> {
-    let found = certificates(path)?;
+pub(crate) fn authorities(path: &Path, policy: &TlsPolicy) -> Result<Arc<Authorities>, TlsError> {
+    let mut found = certificates(path)?;
+    if policy.ignores_parent_cas {
+        let intermediates = found.iter().filter_map(|ca| Summary::read(ca)).filter(|ca| !ca.is_root);
+        let parents: Vec<_> = intermediates.filter_map(|ca| ca.issuer_digests.first().copied()).collect();
+        found.retain(|ca| {
+            Summary::read(ca).is_none_or(|ca| !parents.iter().any(|it| ca.subject_digests.contains(it)))
+        });
+    }
     if found.iter().all(|ca| parse(ca).is_some_and(|ca| !is_supported_key(ca.public_key()))) {
         return Err(file_error(path, format!("holds only CAs whose keys are not supported; {SUPPORTED}")));
     }

@@ -147,10 +147,11 @@ pub async fn observed_handshake(
     socket: TcpStream,
 ) -> (io::Result<TlsStream<TcpStream>>, Handshake) {
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other);
-    let (name, verifier) = match (name, authorities(&tls.0.authority).map_err(io::Error::other)) {
-        (Ok(name), Ok(verifier)) => (name, verifier),
-        (Err(error), _) | (_, Err(error)) => return (Err(error), Handshake::default()),
-    };
+    let (name, verifier) =
+        match (name, authorities(&tls.0.authority, &tls.0.policy).map_err(io::Error::other)) {
+            (Ok(name), Ok(verifier)) => (name, verifier),
+            (Err(error), _) | (_, Err(error)) => return (Err(error), Handshake::default()),
+        };
     let mut config = Arc::unwrap_or_clone(tls.0.now.load_full());
     let certificate = Arc::clone(&config.client_auth_cert_resolver);
     let observer = Arc::new(Observer { verifier, certificate, seen: Mutex::default() });

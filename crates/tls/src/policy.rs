@@ -81,6 +81,7 @@ pub struct PolicyError(String);
 pub struct TlsPolicy {
     excluded: Vec<CipherSuite>,
     skipped: Vec<String>,
+    pub(crate) ignores_parent_cas: bool,
 }
 
 fn version_of(suite: &SupportedCipherSuite) -> TlsVersion {
@@ -155,7 +156,15 @@ impl TlsPolicy {
         Ok(Self {
             excluded: supported.iter().filter(is_excluded).map(SupportedCipherSuite::suite).collect(),
             skipped,
+            ignores_parent_cas: false,
         })
+    }
+
+    /// Sets whether a CA is ignored if it has issued another CA of the same file. A file with the chain of an intermediate CA
+    /// then admits the certificates of that CA, and not those of the root's other intermediates.
+    #[must_use]
+    pub fn ignoring_parent_cas(self, ignores_parent_cas: bool) -> Self {
+        Self { ignores_parent_cas, ..self }
     }
 
     /// Returns the listed suites that are never offered, because they have no forward secrecy or no AEAD cipher, or FIPS

@@ -154,7 +154,8 @@ impl ServerTls {
     pub fn check_with(&self, dialer: &ClientTls) -> Result<(), TlsError> {
         let (server, authority) = (&self.server, dialer.0.authority.clone());
         let new = || {
-            Arc::new(SelfCheck::new(server.certificate.clone(), authority, server.client_authority.is_some()))
+            let is_mutual = server.client_authority.is_some();
+            Arc::new(SelfCheck::new(server.certificate.clone(), authority, server.policy.clone(), is_mutual))
         };
         let check = server.check.get_or_init(new);
         let _ = dialer.0.check.set(Arc::clone(check));
@@ -343,7 +344,7 @@ fn server_config(
     let builder = match client_authority {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let listener = authorities(path)?;
+            let listener = authorities(path, policy)?;
             authority_keys
                 .extend(listener.roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()));
             let each = listener.certificates().chunks(1).filter_map(validity);

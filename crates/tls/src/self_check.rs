@@ -12,6 +12,7 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier as _;
 
 use crate::files::{Certificate, TlsError, authorities, certificates, file_error};
+use crate::policy::TlsPolicy;
 use crate::verify::{Usage, check_validity, describe, parse};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +29,7 @@ pub(crate) type SharedCheck = OnceLock<Arc<SelfCheck>>;
 pub(crate) struct SelfCheck {
     certificate: Certificate,
     pub(crate) authority: PathBuf,
+    policy: TlsPolicy,
     /// Whether the other stores ask for this certificate when this store dials them.
     is_mutual: bool,
     /// The host by which the other stores dial this one.
@@ -37,8 +39,13 @@ pub(crate) struct SelfCheck {
 }
 
 impl SelfCheck {
-    pub(crate) fn new(certificate: Certificate, authority: PathBuf, is_mutual: bool) -> Self {
-        Self { certificate, authority, is_mutual, host: OnceLock::new(), tolerated: Mutex::default() }
+    pub(crate) fn new(
+        certificate: Certificate,
+        authority: PathBuf,
+        policy: TlsPolicy,
+        is_mutual: bool,
+    ) -> Self {
+        Self { certificate, authority, policy, is_mutual, host: OnceLock::new(), tolerated: Mutex::default() }
     }
 
     fn tolerated(&self) -> MutexGuard<'_, BTreeSet<Defect>> {
@@ -72,7 +79,7 @@ impl SelfCheck {
 
     fn defects(&self) -> Result<BTreeMap<Defect, String>, TlsError> {
         let path = &self.certificate.chain;
-        let (chain, trusted) = (certificates(path)?, authorities(&self.authority)?);
+        let (chain, trusted) = (certificates(path)?, authorities(&self.authority, &self.policy)?);
         let parsed = chain.split_first().and_then(|(der, rest)| Some((der, parse(der)?, rest)));
         let (der, leaf, intermediates) =
             parsed.ok_or_else(|| file_error(path, "is not an X.509 certificate"))?;

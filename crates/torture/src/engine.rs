@@ -71,6 +71,7 @@ impl Engine {
         let volume = format!("{name}:/data");
         let mut all =
             vec!["run", "--detach", "--name", &name, "--hostname", &host, "--network", &self.prefix];
+        all.extend(["--env", "PONTOON_INSECURE=true"]);
         all.extend(["--network-alias", &host, "--ip", &ip, "--volume", &volume, &self.image]);
         all.extend(arguments.iter().map(String::as_str));
         docker(&all).await?;

@@ -42,10 +42,13 @@ rollout:
 tls:
   # `generated`: the maintenance pod issues and renews the certificates. It needs /pontoon-operator in the image.
   # `cert-manager`: cert-manager issues and renews them.
-  # `existing`: you create the Secrets NAME-client-tls, NAME-peer-tls, NAME-admin and, for the controller, NAME-operator.
+  # `existing`: you create the Secrets NAME-client-tls, NAME-peer-tls, NAME-admin, for the controller NAME-operator, and for the
+  # ServiceMonitor NAME-metrics.
   source: generated
   # Existing Secrets with a CA's tls.crt and tls.key, to sign with. Empty: the chart creates that CA. The two must differ.
   caSecrets: { client: "", peer: "" }
+  # Also trust the CAs above an intermediate CA of caSecrets. Any of their other intermediates can then issue admins and peers.
+  trustParentCAs: false
   # Further CAs to trust, in PEM, for changing the CA with `source: generated`.
   alsoTrusted: { client: "", peer: "" }
   # The lifetime of the stores' and the admin's certificates, which are renewed after two thirds of it. The CAs last ten years.
@@ -94,7 +97,7 @@ networkPolicy:
   admins:
     - podSelector:
         matchLabels: { pontoon/admin: allowed }
-  # The sources that may reach the metrics port, which names keyspaces and needs no login.
+  # The sources that may reach the metrics port.
   metrics:
     - namespaceSelector:
         matchLabels: { pontoon/metrics: allowed }
@@ -107,8 +110,10 @@ backup:
   standbyOf: ""
   # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   credentialsSecret: ""
-  # A Secret with the encryption key under `key`.
+  # A Secret with the encryption key under `key`. `url` needs it, or `unencrypted`.
   keySecret: ""
+  # Upload plaintext if there is no key.
+  unencrypted: false
 
 # The controller of Keyspace resources.
 operator:
@@ -120,8 +125,11 @@ operator:
   # Allow it to manage Kamaji's DataStores, which are cluster-scoped.
   kamaji: false
   # Keyspaces that a namespace may adopt, clone and restore although they were not created for it: { team-a: [tenant-a] }.
+  # A key is a namespace's UID, or its name, which also grants to later namespaces of that name. A value is a keyspace, or the
+  # 16-digit tag in the names of all keyspaces of an earlier namespace.
   grants: {}
   # Namespaces that may import from an etcd without a client certificate. They can then copy any such etcd that the controller reaches.
+  # The stores' namespace has the admin's Secret, so it may import only if it is listed here.
   importWithoutCertificate: []
   # Annotations of its service account, for a cloud identity that may read the backup.
   serviceAccountAnnotations: {}
@@ -141,12 +149,16 @@ recovery:
   note: ""
 
 monitoring:
+  # Serve the metrics, which name keyspaces, in plaintext and without a client certificate.
+  openMetrics: false
+  # Issue a certificate for a scraper, in the Secret NAME-metrics. `serviceMonitor` implies it.
+  certificate: false
   # These two need the Prometheus Operator.
   serviceMonitor: false
   alerts: false
   # A ConfigMap with the label that Grafana's dashboard sidecar watches.
   dashboard: false
-  # More fields of the ServiceMonitor's endpoint, such as `scheme` and `tlsConfig` for --metrics-tls.
+  # Fields that are added to the ServiceMonitor's endpoint, or replace its `scheme` and `tlsConfig`.
   endpoint: {}
   # Labels by which Prometheus selects the ServiceMonitor and the rules.
   labels: {}

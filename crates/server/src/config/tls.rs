@@ -39,6 +39,10 @@ pub(crate) struct TlsArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) tls_peer_ca: Option<PathBuf>,
 
+    /// Do not trust a CA that has issued another CA of the same file, as a root has in the chain of an intermediate CA
+    #[arg(long)]
+    tls_ignore_parent_cas: bool,
+
     /// Lowest TLS version for clients and peers: TLS1.2 or TLS1.3 [default: TLS1.2]
     #[arg(long, value_name = "VERSION", value_parser = version)]
     tls_min_version: Option<VersionOrDefault>,
@@ -100,7 +104,7 @@ impl TlsArgs {
                 "the TLS versions and cipher suites have no effect without --tls-cert or --tls-peer-cert"
             );
         }
-        Ok(policy)
+        Ok(policy.ignoring_parent_cas(self.tls_ignore_parent_cas))
     }
 
     /// Returns the settings of the metrics listener, if it has TLS. `has_listener` is whether there is one.

@@ -67,6 +67,34 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- if dig "operator" "enabled" false .Values.AsMap }}
 {{- $_ := set $all "operator" (dict "ca" "client" "name" "keyspace-controller" "dns" list) }}
 {{- end }}
+{{- if include "pontoon.issuesMetricsCertificate" . }}
+{{- $_ := set $all "metrics" (dict "ca" "client" "name" "metrics" "dns" list) }}
+{{- end }}
+{{- toJson $all }}
+{{- end }}
+
+{{/* Not empty if a scraper gets a client certificate. */}}
+{{- define "pontoon.issuesMetricsCertificate" -}}
+{{- if or .Values.monitoring.certificate (and .Values.monitoring.serviceMonitor (not .Values.monitoring.openMetrics)) }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if extraArgs or extraEnv sets a flag. Takes `root`, and `flag` as a regular expression. */}}
+{{- define "pontoon.hasExtra" -}}
+{{- $pattern := printf "--(%s)|PONTOON_(%s)" .flag (.flag | upper | replace "-" "_") }}
+{{- if regexMatch $pattern (list .root.Values.extraArgs .root.Values.extraEnv | toJson) }}true{{ end }}
+{{- end }}
+
+{{/*
+The user's CAs whose certificates the stores read from the CA's own Secret, as JSON by side. cert-manager writes the root to the
+`ca.crt` of a certificate's Secret, and the root's other intermediates must not issue admins or peers.
+*/}}
+{{- define "pontoon.mountedAuthorities" -}}
+{{- $all := dict }}
+{{- if and (eq .Values.tls.source "cert-manager") (not .Values.tls.trustParentCAs) }}
+{{- range $side, $authority := include "pontoon.authorities" . | fromJson }}
+{{- if .isGiven }}{{ $_ := set $all $side .secret }}{{ end }}
+{{- end }}
+{{- end }}
 {{- toJson $all }}
 {{- end }}
 

@@ -14,7 +14,16 @@ spec:
       pontoon/service: peers
   endpoints:
     - port: metrics
-      {{- with .Values.monitoring.endpoint }}{{ toYaml . | nindent 6 }}{{ end }}
+      {{- $endpoint := dict }}
+      {{- if not .Values.monitoring.openMetrics }}
+      {{- $secret := printf "%s-metrics" $name }}
+      {{- $endpoint = dict "scheme" "https" "tlsConfig" (dict
+        "serverName" $name
+        "ca" (dict "secret" (dict "name" $secret "key" "ca.crt"))
+        "cert" (dict "secret" (dict "name" $secret "key" "tls.crt"))
+        "keySecret" (dict "name" $secret "key" "tls.key")) }}
+      {{- end }}
+      {{- with include "pontoon.overridden" (list $endpoint .Values.monitoring.endpoint) | fromJson }}{{ toYaml . | nindent 6 }}{{ end }}
       # The alerts expect one job for each cluster, with a name that begins with `pontoon`.
       relabelings:
         - { action: replace, targetLabel: job, replacement: "pontoon/{{ .Release.Namespace }}/{{ .Release.Name }}" }

@@ -8,6 +8,16 @@
 {{- fail "the probes, the Service and the network policy expect the metrics at 0.0.0.0:2381; remove that setting from extraArgs or extraEnv" }}
 {{- end }}
 {{- end }}
+{{- $hasKey := or .Values.backup.keySecret (include "pontoon.hasExtra" (dict "root" . "flag" "encryption-key|backup-key|unencrypted")) }}
+{{- if and .Values.backup.url (not $hasKey) (not .Values.backup.unencrypted) }}
+{{- fail "backup.url needs a key, because the backup holds all data; set backup.keySecret, or backup.unencrypted=true to upload plaintext" }}
+{{- end }}
+{{- $authorities := include "pontoon.authorities" . | fromJson }}
+{{- if and .Release.IsInstall (eq $authorities.client.secret $authorities.peer.secret) (not $authorities.peer.alsoTrusted) }}
+{{- fail "tls.caSecrets.client and .peer must differ, because a peer can read every keyspace; leave tls.caSecrets.peer empty" }}
+{{- end }}
+{{- $mounted := include "pontoon.mountedAuthorities" . | fromJson }}
+{{- $clientCa := hasKey $mounted "client" | ternary "/tls/client-ca/ca.crt" "/tls/client/ca.crt" }}
 {{- $zones := .Values.zones | default (list "") }}
 {{- if eq (int .Values.founders) 1 }}
 # The stores that a sole founder with an empty volume asks first. A ConfigMap holds them, so that scaling restarts no pod.
@@ -104,14 +114,18 @@ spec:
             - --rebuild-after={{ .Values.rebuildAfter | default "off" }}
             - --listen-admin=unix:/run/pontoon/admin.sock,0.0.0.0:2382
             - --initial-admin=admin
+            # For an image of release 0.4.
             - --close-new-keyspaces
             - --tls-cert=/tls/client/tls.crt
             - --tls-key=/tls/client/tls.key
-            - --tls-ca=/tls/client/ca.crt
+            - --tls-ca={{ $clientCa }}
             - --tls-client-auth
             - --tls-peer-cert=/tls/peer/tls.crt
             - --tls-peer-key=/tls/peer/tls.key
-            - --tls-peer-ca=/tls/peer/ca.crt
+            - --tls-peer-ca={{ hasKey $mounted "peer" | ternary "/tls/peer-ca/ca.crt" "/tls/peer/ca.crt" }}
+            {{- if not (or .Values.monitoring.openMetrics (include "pontoon.hasExtra" (dict "root" . "flag" "metrics-client-ca|open-metrics"))) }}
+            - --metrics-client-ca={{ $clientCa }}
+            {{- end }}
             {{- if .Values.backup.url }}
             - {{ printf "--backup-to=%s" .Values.backup.url | quote }}
             - --backup-keep={{ .Values.backup.keep }}
@@ -142,6 +156,16 @@ spec:
             - name: PONTOON_PEERS
               valueFrom:
                 configMapKeyRef: { name: {{ $name }}-peers, key: peers }
+            {{- end }}
+            {{- /* These are variables, because an image of release 0.4 would reject the flags. */}}
+            {{- if .Values.monitoring.openMetrics }}
+            - { name: PONTOON_OPEN_METRICS, value: "true" }
+            {{- end }}
+            {{- if .Values.backup.unencrypted }}
+            - { name: PONTOON_UNENCRYPTED, value: "true" }
+            {{- end }}
+            {{- if and (or $authorities.client.isGiven $authorities.peer.isGiven) (not .Values.tls.trustParentCAs) }}
+            - { name: PONTOON_TLS_IGNORE_PARENT_CAS, value: "true" }
             {{- end }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           {{- with .Values.backup.credentialsSecret }}
@@ -179,6 +203,9 @@ spec:
             - { name: data, mountPath: /tmp, subPath: tmp }
             - { name: client-tls, mountPath: /tls/client, readOnly: true }
             - { name: peer-tls, mountPath: /tls/peer, readOnly: true }
+            {{- range $side, $secret := $mounted }}
+            - { name: {{ $side }}-ca, mountPath: /tls/{{ $side }}-ca, readOnly: true }
+            {{- end }}
             {{- if .Values.backup.keySecret }}
             - { name: backup-key, mountPath: /backup, readOnly: true }
             {{- end }}
@@ -186,6 +213,10 @@ spec:
       volumes:
         - { name: client-tls, secret: { secretName: {{ $name }}-client-tls } }
         - { name: peer-tls, secret: { secretName: {{ $name }}-peer-tls } }
+        {{- range $side, $secret := $mounted }}
+        # The CA's certificate, without its key.
+        - { name: {{ $side }}-ca, secret: { secretName: {{ quote $secret }}, items: [{ key: tls.crt, path: ca.crt }] } }
+        {{- end }}
         {{- with .Values.backup.keySecret }}
         - { name: backup-key, secret: { secretName: {{ quote . }} } }
         {{- end }}
