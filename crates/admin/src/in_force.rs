@@ -11,13 +11,13 @@ use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use pontoon_cluster::internal::{change_access, listed};
-use pontoon_kv::pending::time_left;
+use pontoon_kv::pending::{TIMEOUT, asked_wait, time_left};
 use pontoon_node::internal::store_health;
 use pontoon_node::meta::internal::{AccessChanges, AccessCommand, PendingChange, Unreported};
 use pontoon_node::meta::meta_command::{Change, DeleteGroup, RetireGroup};
 use pontoon_node::meta::{GroupKind, MetaReply, Registry, canonical_host};
 use pontoon_platform::task::in_order;
-use pontoon_proto::metadata::{DELETED_ID, PENDING, PENDING_ACCESS, WAIT_MS};
+use pontoon_proto::metadata::{DELETED_ID, PENDING, PENDING_ACCESS};
 use pontoon_proto::v1::KeyspaceCertificate;
 use pontoon_raft_core::types::StoreId;
 use tokio::time::{Instant, timeout};
@@ -43,8 +43,8 @@ tokio::task_local! {
 /// The middleware that reads how long a call may wait. By default that is half its timeout, so that it can still say what is pending.
 pub(crate) async fn limit_waits(request: Request, next: Next) -> Response {
     let headers = request.headers();
-    let asked = headers.get(WAIT_MS).and_then(|ms| ms.to_str().ok()?.parse().ok()).map(Duration::from_millis);
-    let patience = asked.or_else(|| headers.get("grpc-timeout").and_then(time_left).map(|left| left / 2));
+    let patience =
+        asked_wait(headers).or_else(|| headers.get(TIMEOUT).and_then(time_left).map(|left| left / 2));
     WAIT_END.scope(patience.map(|patience| Instant::now() + patience.min(WAIT_MAX)), next.run(request)).await
 }
 

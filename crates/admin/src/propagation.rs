@@ -4,7 +4,7 @@
 //! can serve a keyspace only with a quorum, so a majority of the keyspace's voters must have the change.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_cluster::internal::{listed, wait_until};
@@ -12,11 +12,15 @@ use pontoon_cluster::observed;
 use pontoon_kv::pending;
 use pontoon_node::meta::internal::Wait;
 use pontoon_node::meta::{GroupRecord, KeyspaceChange, META_GROUP, Registry};
-use pontoon_raft_core::types::GroupId;
-use tokio::time::Instant;
+use pontoon_raft_core::types::{GroupId, LogIndex};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use crate::AdminService;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The stores get this time to confirm a change, even if recording it has used up the call's wait.
+const WAIT_MIN: Duration = Duration::from_millis(250);
 
 /// Returns the stores that must have a change of `group`: those that are `alive`, and all its voters if those lack a quorum.
 fn concerned(registry: &Registry, group: GroupId, alive: &BTreeSet<u64>) -> BTreeSet<u64> {
@@ -27,37 +31,57 @@ fn concerned(registry: &Registry, group: GroupId, alive: &BTreeSet<u64>) -> BTre
 }
 
 impl AdminService {
+    /// Waits until the other stores that `required` selects have applied the registry's log up to `index`. Returns those that
+    /// have not confirmed that by `deadline`.
+    pub(crate) async fn lagging_stores(
+        &self,
+        index: LogIndex,
+        deadline: Instant,
+        required: impl Fn(&Registry) -> BTreeSet<u64>,
+    ) -> Vec<u64> {
+        let required = &required;
+        let lags = |store: u64| async move {
+            let confirmed = async {
+                while required(&self.registry()).contains(&store) {
+                    let positions = self.positions_at(store, self.registry().meta.as_ref()).await;
+                    if positions.into_iter().flatten().any(|(_, position)| position.applied >= Some(index.0))
+                    {
+                        return;
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            timeout_at(deadline, confirmed).await.is_err().then_some(store)
+        };
+        let mut asked = BTreeSet::from([self.header.store.0]);
+        loop {
+            // Further stores are required once others have failed.
+            let next = &required(&self.registry()) - &asked;
+            let lagging =
+                Vec::from_iter(join_all(next.iter().copied().map(&lags)).await.into_iter().flatten());
+            if next.is_empty() || !lagging.is_empty() {
+                return lagging;
+            }
+            asked.extend(next);
+        }
+    }
+
     /// Waits until the stores that `required` selects have applied every change of the registry so far.
     pub(crate) async fn until_applied(
         &self,
         deadline: Instant,
         required: impl Fn(&Registry) -> BTreeSet<u64>,
     ) -> Result<(), Status> {
-        let barrier = tokio::time::timeout_at(deadline, self.node.read_barrier(META_GROUP)).await;
-        let Ok(Ok(index)) = barrier else {
+        let deadline = deadline.max(Instant::now() + WAIT_MIN);
+        let Ok(Ok(index)) = timeout_at(deadline, self.node.read_barrier(META_GROUP)).await else {
             return Err(pending::status(&"this store reaches no quorum of the registry (group meta)"));
         };
-        let applied = Mutex::new(BTreeSet::from([self.header.store.0]));
-        let applied = || applied.lock().unwrap_or_else(PoisonError::into_inner);
-        let lagging = || {
-            let registry = self.registry();
-            let names =
-                Vec::from_iter(required(&registry).difference(&applied()).map(|it| registry.store_name(*it)));
-            (!names.is_empty())
-                .then(|| Wait::Pending(format!("no confirmation has come from {}", listed(&names))))
-        };
-        let ask = |store: u64| async move {
-            let positions = self.positions_at(store, self.registry().meta.as_ref()).await;
-            if positions.into_iter().flatten().any(|(_, position)| position.applied >= Some(index.0)) {
-                applied().insert(store);
-            }
-        };
-        let poll = || async {
-            let asked = &required(&self.registry()) - &applied();
-            let _ = tokio::time::timeout_at(deadline, join_all(asked.into_iter().map(&ask))).await;
-            lagging()
-        };
-        wait_until(deadline, poll).await.map_err(|wait| pending::status(&wait))
+        let (lagging, registry) = (self.lagging_stores(index, deadline, required).await, self.registry());
+        if lagging.is_empty() {
+            return Ok(());
+        }
+        let names = Vec::from_iter(lagging.into_iter().map(|store| registry.store_name(store)));
+        Err(pending::status(&format!("no confirmation has come from {}", listed(&names))))
     }
 
     /// Waits until the recorded `change` of a keyspace's settings and limits holds. Returns the keyspace's record then.

@@ -1,6 +1,5 @@
 //! Calls to stores: connections, logins and failover, and the calls that several commands share.
 
-pub(crate) mod completion;
 pub(crate) mod connect;
 pub(crate) mod health;
 pub(crate) mod login;

@@ -140,6 +140,10 @@ pub struct Global {
     #[arg(value_parser = units::positive_duration)]
     pub timeout: Duration,
 
+    /// The command's `--wait` for a pending change, if it has that flag.
+    #[arg(skip)]
+    pub(crate) pending_wait: Option<Duration>,
+
     /// The output format: `table` or `json`
     #[arg(
         short,

@@ -303,7 +303,7 @@ async fn set(name: String, values: &Values, global: &Global) -> anyhow::Result<(
         return Err(UsageError::new(why).into());
     }
     described(&name, global).await?;
-    definition::update(values.update(&name), crate::client::completion::WAIT_DEFAULT, global).await?;
+    definition::update(values.update(&name), global).await?;
     describe(name, global).await
 }
 

@@ -6,7 +6,7 @@ use pontoon_proto::v1::store_maintenance_client::StoreMaintenanceClient;
 use serde::Serialize;
 
 use crate::Global;
-use crate::client::completion::{WAIT_DEFAULT, until_done};
+use crate::connect::{Retry, ask_any};
 
 /// The subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
@@ -21,8 +21,8 @@ pub(crate) async fn run(UpgradeCommand::Finalize: UpgradeCommand, global: &Globa
     struct Finalized {
         cluster_version: String,
     }
-    let response = until_done(global, WAIT_DEFAULT, FinalizeUpgradeRequest {}, async |channel, request| {
-        StoreMaintenanceClient::new(channel).finalize_upgrade(request).await
+    let response = ask_any(global, Retry::Always, async |channel| {
+        StoreMaintenanceClient::new(channel).finalize_upgrade(FinalizeUpgradeRequest {}).await
     });
     let finalized = Finalized { cluster_version: response.await?.cluster_version };
     global.output.print(&finalized, |it| format!("the cluster version is {}", it.cluster_version))

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use http::HeaderValue;
-use pontoon_proto::metadata::PENDING;
+use http::{HeaderMap, HeaderValue};
+use pontoon_proto::metadata::{PENDING, WAIT_MS};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
@@ -11,7 +11,7 @@ use tonic::{Request, Status};
 /// The header with a call's timeout.
 pub const TIMEOUT: &str = "grpc-timeout";
 /// The value of [`PENDING`] for a change that may take long without a sign of progress, such as the copy of a replica.
-pub const PENDING_WORK: &str = "work";
+const PENDING_WORK: &str = "work";
 /// The wait of a call without a timeout.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 /// The longest wait. A change keeps waiting after its caller has disconnected.
@@ -41,17 +41,24 @@ pub fn time_left(timeout: &HeaderValue) -> Option<Duration> {
     Some(limit - (limit / 10).min(Duration::from_millis(20)))
 }
 
+/// Returns the wait that a caller has asked for, which then repeats the call by itself.
+#[must_use]
+pub fn asked_wait(headers: &HeaderMap) -> Option<Duration> {
+    headers.get(WAIT_MS)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
+}
+
 /// Returns the time until which a call that has just arrived may wait for its change.
 pub fn deadline<T>(request: &Request<T>) -> Instant {
-    let left = request.metadata().as_ref().get(TIMEOUT).and_then(time_left);
-    Instant::now() + left.map_or(WAIT_DEFAULT, |left| (left - (left / 10).min(MARGIN_MAX)).min(WAIT_MAX))
+    let headers = request.metadata().as_ref();
+    let left = || headers.get(TIMEOUT).and_then(time_left).map(|left| left - (left / 10).min(MARGIN_MAX));
+    Instant::now() + asked_wait(headers).or_else(left).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX)
 }
 
 /// Returns the error of a call whose change is recorded, but does not hold yet.
 #[must_use]
 pub fn status(reason: &dyn std::fmt::Display) -> Status {
     let mut status = Status::unavailable(format!(
-        "pontoon: not complete yet: {reason}; the change continues; retry to wait for it"
+        "pontoon: not complete yet: {reason}. The change continues; retry to wait for it"
     ));
     status.metadata_mut().insert(PENDING, MetadataValue::from_static(PENDING_WORK));
     status

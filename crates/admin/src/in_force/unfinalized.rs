@@ -1,17 +1,12 @@
 //! Awaits a change while the cluster version is below 0.5. No group's log can have a barrier then, so a change that takes access away
 //! is in force only once every store has applied it.
 
-use std::time::Duration;
-
-use futures_util::future::join_all;
-use pontoon_node::meta::{META_GROUP, StoreRecord};
-use tokio::time::{Instant, sleep, timeout_at};
+use pontoon_node::meta::{META_GROUP, Registry, StoreRecord};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::{LAGGING_WAIT_MAX, WAIT_MAX, patience, pending_error, store_names};
 use crate::AdminService;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl AdminService {
     /// Waits until the other stores have applied as much of the registry's log as this one. Unless that `is_required`, it waits only
@@ -30,21 +25,8 @@ impl AdminService {
                 && meta.on(store.store).is_some()
                 && (is_required || self.keeps_up(store.store))
         };
-        let lags = async |store: u64| {
-            let has_applied = async || {
-                let positions = self.positions_at(store, Some(meta)).await.unwrap_or_default();
-                positions.iter().any(|(_, position)| position.applied >= Some(index.0))
-            };
-            let applied = async {
-                while !has_applied().await {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            timeout_at(deadline, applied).await.is_err().then_some(store)
-        };
-        let awaited: Vec<_> =
-            registry.stores.values().filter(is_awaited).map(|store| lags(store.store)).collect();
-        let lagging: Vec<_> = join_all(awaited).await.into_iter().flatten().collect();
+        let awaited = |_: &Registry| registry.stores.values().filter(is_awaited).map(|it| it.store).collect();
+        let lagging = self.lagging_stores(index, deadline, awaited).await;
         if lagging.is_empty() || !is_required {
             return Ok(());
         }

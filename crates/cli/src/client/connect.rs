@@ -233,7 +233,7 @@ async fn ask_each<'a>(
     call: &'a dyn Fn(StoreChannel) -> LocalBoxFuture<'a, Result<bool, Status>>,
 ) -> anyhow::Result<()> {
     let mut dialer = Dialer::new(global)?;
-    dialer.login.wait_ms = u64::try_from(wait_of_store(global.timeout).as_millis()).ok();
+    dialer.login.wait_ms = u64::try_from(wait_of_store(global).as_millis()).ok();
     let mut stale_from = None;
     let outcome = failover(&dialer, &global.endpoints, async |address, channel| {
         let once = async || {
@@ -242,7 +242,7 @@ async fn ask_each<'a>(
                 Err(Status::unavailable(format!("no answer within {:?}", global.timeout)))
             })
         };
-        let status = match until_settled(global.timeout, once).await? {
+        let status = match until_settled(global, once).await? {
             Ok(is_stale) => {
                 stale_from = is_stale.then(|| address.to_string());
                 let tries_next = is_stale && retry == Retry::Always;

@@ -13,7 +13,6 @@ use super::access::set_closed;
 use super::setting_flags::{CREATE, SET, SettingFlags, Values};
 use super::{bulk, limits};
 use crate::Global;
-use crate::client::completion::{WAIT_DEFAULT, until_done};
 use crate::connect::{Retry, ask_any};
 use crate::group::GroupDescription;
 use crate::units;
@@ -75,8 +74,7 @@ pub(crate) async fn run_set(args: SetArgs, global: &Global) -> anyhow::Result<bo
     }
     update(
         UpdateKeyspaceRequest { remove_aliases: remove_alias, detach, ..values.update(&name) },
-        wait,
-        global,
+        &Global { pending_wait: Some(wait), ..global.clone() },
     )
     .await
     .map(|updated| updated.keyspace.is_some_and(|it| it.is_log))
@@ -91,7 +89,7 @@ pub(crate) async fn run_limit(name: String, values: &Values, global: &Global) ->
         ))
         .into());
     }
-    let after = update(values.update(&name), WAIT_DEFAULT, global).await?;
+    let after = update(values.update(&name), global).await?;
     limits::print(name, after.limits.unwrap_or_default(), global)
 }
 
@@ -124,11 +122,10 @@ pub(crate) async fn create(definition: NewKeyspace, global: &Global) -> anyhow::
 /// Changes the definition of a keyspace or a log, and returns it once the change holds.
 pub(crate) async fn update(
     request: UpdateKeyspaceRequest,
-    wait: Duration,
     global: &Global,
 ) -> anyhow::Result<KeyspaceDescription> {
-    let updated = until_done(global, wait, request, async |channel, request| {
-        KeyspacesClient::new(channel).update_keyspace(request).await
+    let updated = ask_any(global, Retry::Always, async |channel| {
+        KeyspacesClient::new(channel).update_keyspace(request.clone()).await
     });
     updated.await
 }

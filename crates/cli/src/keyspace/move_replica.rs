@@ -8,7 +8,7 @@ use pontoon_proto::v1::{DescribeKeyspaceRequest, MoveRequest, MoveResponse};
 use serde::Serialize;
 
 use crate::Global;
-use crate::client::completion::{WAIT_DEFAULT, until_done};
+use crate::client::pending::WAIT_DEFAULT;
 use crate::connect::{Retry, ask, ask_any};
 use crate::health::Names;
 use crate::output::Hex;
@@ -33,8 +33,8 @@ pub(crate) async fn run(name: String, to: String, from: String, global: &Global)
     let is_log = crate::log::description::described(&name, global).await.is_ok();
     let [from, to] = [decided.from, decided.to].map(|store| Hex(store).to_string());
     let request = MoveRequest { name: name.clone(), to, from, detach: false };
-    let moved = until_done(global, WAIT_DEFAULT, request, async |channel, request| {
-        KeyspacesClient::new(channel).r#move(request).await
+    let moved = ask_any(global, Retry::Always, async |channel| {
+        KeyspacesClient::new(channel).r#move(request.clone()).await
     });
     if !moved.await?.done {
         let moved = tokio::time::timeout(WAIT_DEFAULT, until_described_as_moved(&name, &decided, global));
