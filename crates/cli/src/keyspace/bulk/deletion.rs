@@ -180,7 +180,7 @@ async fn call_each(
     let channel = ask_any(global, Retry::Always, async |channel| Ok(Response::new(channel))).await?;
     let (client, call) = (&KeyspacesClient::new(channel), &call);
     let calls = stream::iter(keyspaces).map(|(name, id)| async move {
-        let response = until_settled(global.timeout, async || {
+        let response = until_settled(global, async || {
             let timed_out = |_| Err(Status::unavailable(format!("no response within {RESPONSE_TIMEOUT:?}")));
             timeout(RESPONSE_TIMEOUT, call(client.clone(), name.clone(), id)).await.unwrap_or_else(timed_out)
         });
