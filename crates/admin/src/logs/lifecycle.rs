@@ -92,6 +92,7 @@ impl AdminService {
         log: &LogState,
         authorization: &Authorization,
     ) -> Result<(), Status> {
+        self.engine.fence_gate().pass(log.group(), || self.log_ownership(log) != Ownership::Serving).await?;
         self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
         authorization.confirm(log.gate()).await?;
         check_serves(self.log_ownership(log))

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use pontoon_kv::internal::Held;
 use pontoon_measure::works::Work;
-use pontoon_node::meta::{AUDIT_NAME, GroupRecord};
+use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, GroupKind, GroupRecord};
 use pontoon_proto::v1::{FenceReport, HealthResponse};
 use pontoon_raft_core::types::GroupId;
 
@@ -128,7 +128,12 @@ impl Archivist {
             // The registry on disk may be old.
             held.after = Some(GroupId(registry.groups.keys().copied().max().unwrap_or(0)));
         }
-        let raised = fence.raises.keys().map(|group| GroupId(*group));
+        // A log cannot apply its raise before the cluster version 0.5, and would be held until then.
+        let can_raise = |group: &GroupId| {
+            registry.version() >= ClusterVersion::V0_5
+                || registry.group(*group).is_none_or(|record| record.kind() != GroupKind::Log)
+        };
+        let raised = fence.raises.keys().map(|group| GroupId(*group)).filter(can_raise);
         held.groups.extend(raised.filter(|group| self.node.log().replica(*group).is_some()));
         for replica in self.replicas() {
             let (group, is_fenced) = (replica.group(), replica.standby_fence().is_some());
