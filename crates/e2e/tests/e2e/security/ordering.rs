@@ -280,8 +280,8 @@ async fn a_resumed_store_does_not_serve_the_former_keyspace_of_a_name() {
 async fn a_change_is_pending_while_the_quorum_of_its_keyspace_is_unreachable() {
     let scene = Scene::start();
     let Scene { cluster, ca, admin } = &scene;
-    let [revoked, deleted, purged] =
-        ["a", "b", "c"].map(|prefix| scene.create_on(prefix, |store| store == PAUSED));
+    let [revoked, deleted, purged, abandoned] =
+        ["a", "b", "c", "d"].map(|prefix| scene.create_on(prefix, |store| store == PAUSED));
     admin.run(&["keyspace", "create", "--closed", "other"]);
     admin.run(&["operator", "add", "tess", "--role=owner", "--owns", &revoked]);
     let certificate = ca.issue("tenant", &[&format!("pontoon://keyspace/{revoked}")]);
@@ -310,6 +310,7 @@ async fn a_change_is_pending_while_the_quorum_of_its_keyspace_is_unreachable() {
         for args in commands {
             scope.spawn(move || fails_as_pending(args));
         }
+        fails_as_pending(&["keyspace", "delete", &abandoned, "--yes"]);
     });
     std::thread::scope(|scope| {
         scope.spawn(|| fails_as_pending(&["keyspace", "create", &purged]));
@@ -318,14 +319,8 @@ async fn a_change_is_pending_while_the_quorum_of_its_keyspace_is_unreachable() {
         admin.run(&["keyspace", "delete", "other", "--yes"]);
     });
     cluster.signal(PAUSED, "CONT");
-    // The stores complete the deletion by themselves.
-    let described =
-        || admin.request(pontoon_proto::v1::DescribeKeyspaceRequest { name: deleted.clone() }, "");
-    let mut api = AdminClient::new(scene.channel(PAUSED, &ca.store));
-    assert_eq!(
-        api.describe_keyspace(described()).await.expect_err("it is deleted").code(),
-        tonic::Code::NotFound
-    );
+    // The stores complete a deletion by themselves, which frees its name.
+    admin.run(&["keyspace", "create", &abandoned]);
     for args in commands {
         admin.run(args);
     }
@@ -372,4 +367,33 @@ async fn changes_of_other_credentials_do_not_disturb_a_tenant() {
     }
     let key = scene.kv(0).range(owner.request(get_request("k"), &name)).await.expect("a read").into_inner();
     assert_eq!(key.kvs[0].version, puts);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_is_served_after_a_barrier_while_the_registry_has_no_quorum() {
+    let scene = Scene::start();
+    let Scene { cluster, admin, .. } = &scene;
+    let name = scene.create_on("a", |store| store == 0);
+    let owner = admin.login(&["operator", "add", "tess", "--role=owner", "--owns", &name]);
+    let mut kv = scene.kv(0);
+    // A change that finds a write in flight puts a barrier into the keyspace's log.
+    let remover = admin.clone();
+    let changes = tokio::task::spawn_blocking(move || {
+        for _ in 0..3 {
+            remover.run(&["operator", "add", "bob", "--role=admin"]);
+            remover.run(&["operator", "remove", "bob"]);
+        }
+    });
+    while !changes.is_finished() {
+        kv.put(owner.request(put_request("k", "before"), &name)).await.expect("a put");
+    }
+    changes.await.expect("no panic");
+    cluster.signal(1, "STOP");
+    cluster.signal(PAUSED, "STOP");
+    let mut events = watch(scene.channel(0, &scene.ca.store), &owner, &name).await;
+    kv.put(owner.request(put_request("k", "after"), &name)).await.expect("a put");
+    let found = kv.range(owner.request(get_request("k"), &name)).await.expect("a read").into_inner();
+    let event = tokio::time::timeout(PATIENCE, events.message()).await.expect("an event").expect("no error");
+    assert_eq!(event.and_then(|response| response.events[0].kv.clone()).as_ref(), found.kvs.first());
+    assert_eq!(found.kvs[0].value, "after");
 }
