@@ -4,13 +4,19 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::future::join_all;
 use pontoon_platform::time::Instant;
+use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{HealthRequest, HealthResponse};
+use tokio::time::timeout;
+use tonic::Response;
 
 use crate::error::Error;
 use crate::session::{Retry, Session, is_unavailable};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A store waits one second for the reports of its peers.
+const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A wait that takes longer is announced.
 const NOTE_AFTER: Duration = Duration::from_secs(3);
 /// The time for which any keyspace is awaited.
@@ -58,6 +64,19 @@ fn pending(health: &HealthResponse, revision: i64) -> Option<Pending> {
     }
 }
 
+/// Adds what the session's other endpoints report, because the store that has responded may be cut off from its peers.
+async fn add_other_endpoints(session: &Session, request: &HealthRequest, health: &mut HealthResponse) {
+    let ask = async |endpoint| {
+        let channel = session.connector.connect(endpoint).await.ok()?;
+        AdminClient::new(channel).health(request.clone()).await.ok().map(Response::into_inner)
+    };
+    let asked = (0..session.connector.endpoints()).map(|endpoint| timeout(ENDPOINT_TIMEOUT, ask(endpoint)));
+    for other in join_all(asked).await.into_iter().flatten().flatten() {
+        health.reports.extend(other.reports);
+        health.group.get_or_insert_default().replicas.extend(other.group.unwrap_or_default().replicas);
+    }
+}
+
 /// Waits until the cluster's continuous backup, if it has one, restores the keyspace with `revision`.
 ///
 /// # Errors
@@ -68,7 +87,10 @@ pub(crate) async fn wait(session: &Session, name: &str, revision: i64) -> anyhow
     let (what, mut is_noted) = (format!("the target's continuous backup lacks the keyspace {name}"), false);
     loop {
         let health = session.admin(Retry::Idempotent, async |client| client.health(request.clone()).await);
-        let health = health.await.with_context(|| format!("cannot tell whether {what}"))?;
+        let mut health = health.await.with_context(|| format!("cannot tell whether {what}"))?;
+        if !health.silent.is_empty() && pending(&health, revision).is_some() {
+            add_other_endpoints(session, &request, &mut health).await;
+        }
         let Some(Pending { why, upload }) = pending(&health, revision) else { return Ok(()) };
         if begun.elapsed() > WAIT_MIN + upload {
             return Err(Error::Unavailable(format!("{what}: {why}")).into());
