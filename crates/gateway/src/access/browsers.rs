@@ -98,8 +98,8 @@ impl Browsers {
                 hosts.iter().any(|allowed| matches(allowed, host.as_deref().unwrap_or_default()))
             }
         };
-        let message = "pontoon: without TLS, this store does not serve HTTP under this host name; add it to --host-whitelist \
-                       (PONTOON_HOST_WHITELIST), or dial an IP address";
+        let message = "pontoon: without TLS, this store does not serve HTTP under this host name; list it in --host-whitelist \
+                       (PONTOON_HOST_WHITELIST), with all other names and IP addresses that HTTP clients and probes dial";
         if is_allowed { Ok(()) } else { Err((StatusCode::MISDIRECTED_REQUEST, message)) }
     }
 

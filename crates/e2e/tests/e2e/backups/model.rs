@@ -272,6 +272,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     other.restart_all();
     let cli = other.cli(0).with_token(&cli.token);
     cli.done(&["restore", &url, "--bump-revision=0"]);
+    let listed = cli.done(&["backup", "list", &url]);
     for ((name, model), definition) in NAMES.iter().zip(&models).zip(definitions) {
         assert_eq!(read(&other, &cli, name).await, (model.revision(), model.keys.clone()), "{name}");
         assert_eq!(leases(&other, &cli, name).await, model.leases, "{name}");
@@ -279,7 +280,11 @@ async fn random_histories_restore_whatever_the_bucket_does() {
             .role_list(cli.request(AuthRoleListRequest {}, name))
             .await;
         assert_eq!(BTreeSet::from_iter(roles.expect("roles").into_inner().roles), model.roles, "{name}");
-        assert_eq!(cli.definition(name), definition, "{name}");
+        // The backup records whether the keyspace was closed, and a cluster with an admin closes it in any case.
+        let [was_closed, replicas, limits] = definition;
+        let saved = listed["groups"].as_array().into_iter().flatten().find(|group| group["name"] == *name);
+        assert_eq!(saved.expect("listed")["closed"] == true, was_closed == true, "{name}");
+        assert_eq!(cli.definition(name), [true.into(), replicas, limits], "{name}");
     }
     assert!(orders.iter().all(|data| !data.is_null()) && entries(&cli, "orders") == orders, "{orders:?}");
     assert_eq!(read(&other, &cli, "imported").await, imported);

@@ -173,6 +173,7 @@ async fn a_tenant_takes_its_users_owners_and_definition_along() {
     source.done(&["keyspace", "create", "b"]);
     std::fs::write(&file, format!("endpoints = [{:?}]\ntoken = {:?}", old.endpoint(0), source.token))
         .expect("writes");
+    target.done(&["keyspace", "set", "a", "--closed"]);
     target.done(&args(text(&file), &[]));
     owner.done(&["keyspace", "describe", "a"]);
     assert_ne!(owner.try_json(&["keyspace", "describe", "b"]).0, Some(0));

@@ -170,7 +170,7 @@ fn websocket(cluster: &Cluster, path: &str, length: usize) -> Connection {
     let mut socket = Connection::open(cluster.stores[0].client);
     let headers = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-    socket.write(&format!("GET {path} HTTP/1.1\r\nHost: a\r\n{headers}\r\n"));
+    socket.write(&format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n"));
     assert_eq!(socket.answer(0).status, 101);
     let header = [&[0x81, 0x80 | 127][..], &(length as u64).to_be_bytes(), &[0; 4]].concat();
     socket.reader.get_mut().write_all(&header).expect("writes");

@@ -100,7 +100,9 @@ impl SmallStore {
         let directory = tempfile::tempdir().expect("a directory");
         let (mut server, mut command) = (Server::new(directory.path(), 0), Command::new("sh"));
         command.args(["-c", "ulimit -n 256; exec \"$@\"", "sh", program(), "serve"]);
-        command.args(["--name", &server.name, "--host-whitelist=*.db.test"]).args(server.pontoon_flags());
+        command
+            .args(["--name", &server.name, "--host-whitelist=*.db.test,127.0.0.1"])
+            .args(server.pontoon_flags());
         server.spawn(&mut command).expect("starts");
         server.wait_ready(PATIENCE).expect("ready");
         Self {

@@ -100,7 +100,7 @@ async fn large_headers_and_declared_lengths_count_against_the_limits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_json_requests_hold_bounded_memory() {
     let cluster = single_store().await;
-    let head = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\n";
+    let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4000000\r\n\r\n";
     let (cap, text) = (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), head.to_owned() + &" ".repeat(3_000_000));
     let mut sockets: Vec<_> = (0..200).map(|_| Connection::open(cluster.stores[0].client)).collect();
     for socket in &mut sockets {
