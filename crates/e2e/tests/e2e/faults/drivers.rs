@@ -354,10 +354,7 @@ async fn group_creation_and_deletion_survive_a_crash_at_each_step() {
         } else {
             stage.arm(point).await;
         }
-        let mut delete = vec![kind, "delete", &name, "--id", &id];
-        if kind == "keyspace" {
-            delete.extend(["--grace", "0"]);
-        }
+        let delete = [kind, "delete", &name, "--id", &id, "--grace", "0"];
         stage
             .until("it is deleted", |stage| match stage.try_any(&delete) {
                 Ok(_) => true,
