@@ -201,6 +201,14 @@ impl Etcd {
         self.call(MaintenanceClient::new(self.channel()).alarm(self.request(request)?)).await.map(drop)
     }
 
+    /// Whether a member has the NOSPACE alarm.
+    pub(super) async fn is_fenced(&self) -> anyhow::Result<bool> {
+        let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+        let response =
+            self.call(MaintenanceClient::new(self.channel()).alarm(self.request(request)?)).await?;
+        Ok(response.alarms.iter().any(|it| it.alarm() == AlarmType::Nospace))
+    }
+
     /// The revision that includes every acknowledged write.
     pub(super) async fn revision(&self) -> anyhow::Result<i64> {
         Ok(self.header().await?.revision)

@@ -141,6 +141,12 @@ async fn mirror(
     let ExportOptions { user, without_users, once } = options;
     let (once, mut needs_fence) = (once || cuts_over, cuts_over);
     let etcd = Etcd::connect(to, session.timeout).await.context("the etcd")?;
+    // A user without the role root may not list the alarms.
+    if etcd.is_fenced().await.unwrap_or(false) {
+        bail!(
+            "the etcd refuses puts, because an import has fenced it or it is full; stop its clients, and run `etcdctl alarm disarm` there"
+        );
+    }
     let keyspace = Etcd::keyspace(name, user, session).await?;
     if !without_users {
         check_users(&keyspace, &etcd).await?;

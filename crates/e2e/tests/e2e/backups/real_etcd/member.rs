@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use pontoon_harness::{PATIENCE, etcdctl, retry, signal_named};
 use pontoon_launcher::Server;
-use pontoon_proto::etcdserverpb::RangeRequest;
+use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::etcdserverpb::{AlarmRequest, RangeRequest};
 use tonic::transport::Channel;
 
 use crate::backups::text;
@@ -116,6 +118,16 @@ impl Member {
             self.start().await;
         }
         panic!("etcd did not log a clean shutdown");
+    }
+
+    /// Clears the cluster's alarms, as `etcdctl alarm disarm` does.
+    pub(super) async fn disarm(&self) {
+        let mut client = MaintenanceClient::new(self.connect().await);
+        for raised in client.alarm(AlarmRequest::default()).await.expect("lists").into_inner().alarms {
+            let action = AlarmAction::Deactivate.into();
+            let request = AlarmRequest { action, member_id: raised.member_id, alarm: raised.alarm };
+            client.alarm(request).await.expect("clears");
+        }
     }
 }
 

@@ -212,6 +212,10 @@ async fn round_trip(seed: u64) {
         etcd.restore(&file, &[]);
         model.check(&Server(etcd.start().await), "the etcd from a saved file").await;
         run.members = vec![etcd];
+    } else {
+        let export = ["keyspace", "export", KEYSPACE, "--to", &run.members[0].url];
+        run.cluster.cli(0).refused(&export, "an import has fenced it");
+        run.members[0].disarm().await;
     }
     run.export(&mut model).await;
     // The test reruns a failed import or export command, which could hide an error about inconsistent data or a
