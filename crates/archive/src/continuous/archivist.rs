@@ -15,6 +15,7 @@ use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_proto::v1::{BackupCoverage, HealthResponse, UploadMark};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::format::fence::Ownership;
 use crate::format::history;
 use crate::now_ms;
 use crate::restore::keyspace::fingerprint;
@@ -120,10 +121,7 @@ impl Archivist {
     async fn write_history(&self, work: &Work, peers: &Peers, interval: Duration) {
         let ((sender, mut checks), mut lost_ms) = (mpsc::channel(HISTORY_CHECKS_MAX), 0);
         loop {
-            let (bucket, registry) = pontoon_platform::select! {
-                attached = self.attach(work) => attached,
-                never = self.read_fence_early(work) => match never {},
-            };
+            let (bucket, ownership, registry) = self.attach(work).await;
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
             self.count_upload(work);
             work.details(HistoryCheck(sender.clone()));
@@ -134,7 +132,7 @@ impl Archivist {
             pontoon_platform::select! {
                 () = Uploader::new(self, bucket.clone(), work, shared.clone(), coverage, interval).run() => {}
                 () = self.maintain_catalogues(&bucket, work, &shared.0, &shared.1) => {}
-                () = self.obey_fences(&bucket, work, peers) => {}
+                () = self.obey_fences(&bucket, ownership, work, peers) => {}
                 () = self.until_key_changes(&bucket, registry) => tracing::info!("the backup's key has changed"),
                 () = self.until_emptied(&bucket, &mut checks, &mut callers) => tracing::error!(
                     place = %bucket.place(),
@@ -164,22 +162,29 @@ impl Archivist {
     }
 
     /// Finds this cluster's history (its backup directory in the bucket). Waits until the store may upload, and the leader of
-    /// the registry's Raft group has created the history. Also returns the registry by which the key was chosen.
-    async fn attach(&self, work: &Work) -> (Bucket, Arc<Registry>) {
+    /// the registry's Raft group has created the history. Also returns a reader of its ownership log, and the registry by
+    /// which the key was chosen.
+    async fn attach(&self, work: &Work) -> (Bucket, Ownership, Arc<Registry>) {
         let (mut logged, mut startup) = (String::new(), Startup::new(work));
         loop {
             let attached = async {
+                let early = self.read_fence_early(work).await;
                 // The local registry may lack the latest key. Without a quorum, the store can only continue a history.
                 let is_current = self.node.read_barrier(META_GROUP).await.is_ok();
                 let registry = Arc::clone(&self.registry.borrow());
                 let (own, may_begin) =
                     (self.node.identity().lineage, is_current && self.node.leads(META_GROUP));
                 let root = self.admit(&registry).await?;
-                let bucket = history::attach(&root, self.cluster, &registry, own, may_begin).await?;
-                if bucket.is_some() {
+                let found = match early.filter(|_| root.key_id() == self.bucket.key_id()) {
+                    None => history::attach(&root, self.cluster, &registry, own, may_begin)
+                        .await?
+                        .map(|bucket| (bucket, Ownership::default())),
+                    found => found,
+                };
+                if found.is_some() {
                     history::warn_earlier_builds(&root).await?;
                 }
-                Ok::<_, NotAdmitted>(bucket.map(|bucket| (bucket, registry)))
+                Ok::<_, NotAdmitted>(found.map(|(bucket, ownership)| (bucket, ownership, registry)))
             };
             let attached = startup.attempt(attached).await;
             if matches!(attached, Err(NotAdmitted::Refused(_))) {

@@ -44,8 +44,14 @@ pub(super) fn wanted_fence(registry: &Registry, fence: &Fence, group: GroupId) -
 
 impl Archivist {
     /// Applies the bucket's fence and sends heartbeats, until the future is dropped. A fence stays in force if its objects disappear.
-    pub(super) async fn obey_fences(&self, bucket: &Bucket, work: &Work, peers: &Peers) {
-        let (mut ownership, mut confirmed, mut cleaned) = (Ownership::default(), 0, Instant::now());
+    pub(super) async fn obey_fences(
+        &self,
+        bucket: &Bucket,
+        mut ownership: Ownership,
+        work: &Work,
+        peers: &Peers,
+    ) {
+        let (mut confirmed, mut cleaned) = (0, Instant::now());
         let mut stopped = BTreeSet::new();
         let mut writer = HeartbeatWriter::default();
         loop {

@@ -4,10 +4,10 @@
 //! without the ownership log. If it cannot reach the bucket, a majority of the stores can answer for it: they have served all
 //! along, and know of no fence.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_bucket::Bucket;
 use pontoon_kv::internal::Held;
 use pontoon_measure::works::Work;
 use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, GroupKind, GroupRecord};
@@ -15,7 +15,7 @@ use pontoon_proto::v1::{FenceReport, HealthResponse};
 use pontoon_raft_core::types::GroupId;
 
 use super::fencing::wanted_fence;
-use super::{Archivist, AskHealth, RETRY_DELAY};
+use super::{Archivist, AskHealth};
 use crate::format::fence::{Fence, Ownership};
 use crate::format::history;
 
@@ -55,26 +55,24 @@ impl Archivist {
         }
     }
 
-    /// Reads the ownership log while the store may not upload yet, because clients must not wait for a quorum of the registry.
-    pub(super) async fn read_fence_early(&self, work: &Work) -> Infallible {
+    /// Reads the ownership log before the store may upload, because clients must not wait for a quorum of the registry. Returns
+    /// the history and its log. Ignores errors of the bucket, which the caller meets too.
+    pub(super) async fn read_fence_early(&self, work: &Work) -> Option<(Bucket, Ownership)> {
         let (gate, own) = (self.engine.fence_gate(), self.node.identity().lineage);
-        let (mut found, mut ownership) = (None, Ownership::default());
-        loop {
-            let (read, registry) = (gate.awaited_read(), Arc::clone(&self.registry.borrow()));
-            if let Some(read) = read.filter(|_| found.is_none()) {
-                match history::attach(&self.bucket, self.cluster, &registry, own, false).await {
-                    // A store that knows of a standby may lack the history's key.
-                    Ok(None) if !gate.has_standby() => gate.open(read),
-                    attached => found = attached.ok().flatten(),
-                }
-            }
-            if let Some(history) = &found
-                && ownership.read(history).await.is_ok()
-            {
-                self.update_gate(&ownership, read, work);
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
+        let (read, registry) = (gate.awaited_read(), Arc::clone(&self.registry.borrow()));
+        if read.is_none() && !gate.has_standby() {
+            return None;
         }
+        let Some(history) = history::attach(&self.bucket, self.cluster, &registry, own, false).await.ok()?
+        else {
+            // A store that knows of a standby may lack the history's key.
+            read.into_iter().filter(|_| !gate.has_standby()).for_each(|read| gate.open(read));
+            return None;
+        };
+        let mut ownership = Ownership::default();
+        ownership.read(&history).await.ok()?;
+        self.update_gate(&ownership, read, work);
+        Some((history, ownership))
     }
 
     /// Asks the other stores while this one has not read the ownership log, until the future is dropped.
