@@ -46,7 +46,10 @@ impl Restorable {
                 > group.voters().count()
         };
         let mut groups = registry.meta.iter().chain(registry.groups.sorts().map(|(first, _)| first));
-        let confirmed = if groups.all(has_majority) { confirmed(&stores) } else { None };
+        // A store that runs and cannot upload may take a leadership at any time.
+        let uploads = |it: &StoreHealth| it.backups.is_empty() || stores.contains_key(&it.store);
+        let confirmed =
+            if reports.iter().all(uploads) && groups.all(has_majority) { confirmed(&stores) } else { None };
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let known = latest.filter(|(of, _)| *of == history).map(|(_, ms)| ms);
         let time = known.max(confirmed).filter(|ms| *ms > lost_ms);
