@@ -103,6 +103,10 @@ async fn a_store_that_missed_a_replacement_serves_with_the_new_store() {
     in_time(third.create_group("a", 3)).await.unwrap().propose("a").await.unwrap();
     third.shutdown().await;
     let fourth = join(&setup, &second, 4).await;
+    // While store 3 is down, store 1 may go only once its replica is elsewhere.
+    let refused = in_time(second.remove_store(StoreId(1))).await.unwrap_err().to_string();
+    assert!(refused.contains("only 1 of 2 voters"), "{refused}");
+    in_time(second.move_group("a", StoreId(1), StoreId(4))).await.unwrap();
     in_time(second.remove_store(StoreId(1))).await.unwrap();
     in_time(fourth.settled()).await.unwrap();
     shutdown(vec![first, second]).await;

@@ -37,10 +37,13 @@ fn check_known(registry: &Registry, store: StoreId) -> Result<(), ClusterError> 
     if registry.removed.contains_key(&store.0) { Ok(()) } else { member(registry, store).map(drop) }
 }
 
-/// Checks that the store's removal may start.
-fn check_removal(managed: &Managed, registry: &Registry, store: StoreId) -> Result<(), ClusterError> {
-    may_go(registry, &managed.observed(), store.0, false)
-        .map_err(|why| ClusterError::refused(why.to_string()))
+/// Checks that the store's replicas can move to its replacement. Its removal starts only once that store has joined.
+fn check_replaceable(managed: &Managed, registry: &Registry, old: &StoreRecord) -> Result<(), ClusterError> {
+    let alive = managed.observed().alive;
+    let mut groups = registry.group_sorts().filter(|group| !old.goes() && group.on(old.store).is_some());
+    groups
+        .find_map(|group| registry.quorum_loss(group, &alive))
+        .map_or(Ok(()), |reason| Err(ClusterError::refused(reason)))
 }
 
 /// Checks the arguments of a call that creates a group.
@@ -282,7 +285,7 @@ impl Store {
                 .filter(|old| !registry.removed.contains_key(&old.0))
                 .map(|old| member(&registry, old))
                 .transpose()?;
-            old.map_or(Ok(()), |old| check_removal(managed, &registry, old.id()))?;
+            old.map_or(Ok(()), |old| check_replaceable(managed, &registry, old))?;
             if let Some(old) = old.filter(|old| old.peer_address == address) {
                 if managed.observed().alive.contains(&old.store) {
                     return Err(ClusterError::refused(format!(
@@ -308,7 +311,8 @@ impl Store {
         let attempt = || async {
             let registry = managed.current().await?;
             check_known(&registry, id)?;
-            check_removal(managed, &registry, id)?;
+            may_go(&registry, &managed.observed(), id.0, false)
+                .map_err(|why| ClusterError::refused(why.to_string()))?;
             managed.change(Change::RemoveStore(RemoveStore { store: id.0, kick: false })).await
         };
         managed.retry(attempt).await?;

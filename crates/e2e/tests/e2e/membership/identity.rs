@@ -95,6 +95,8 @@ async fn a_store_that_missed_a_replacement_serves_with_the_new_store() {
     cluster.put(0, "k", "before").await;
     cluster.kill(2);
     join(&mut cluster, 1);
+    // While n3 is down, n1 may go only once its replicas are elsewhere.
+    cluster.cli(1).json(&["store", "drain", "n1", "--wait=60s"]);
     let (code, _, error) = pontoon_at(&cluster, 1, &["kick", "n1", "--yes"]);
     assert_eq!(code, Some(0), "{error}");
     cluster.wait_exit(0);

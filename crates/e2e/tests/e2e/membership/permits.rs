@@ -83,7 +83,7 @@ fn registry_format(cluster: &Cluster, store: usize) -> u8 {
 async fn until_finalized(cluster: &Cluster, stores: usize) {
     retry("the new format on every store", || async {
         let formats: Vec<_> = (0..stores).map(|store| registry_format(cluster, store)).collect();
-        if formats.iter().all(|format| *format == 6) { Ok(()) } else { Err(format!("{formats:?}")) }
+        if formats.iter().all(|format| *format == 7) { Ok(()) } else { Err(format!("{formats:?}")) }
     })
     .await;
     assert_eq!(json(cluster, &["status"])["cluster_version"], "0.5");
