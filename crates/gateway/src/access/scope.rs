@@ -106,13 +106,22 @@ mod tests {
     use std::collections::BTreeSet;
 
     use pontoon_kv::keyspace::BoundKeyspace;
+    use pontoon_node::meta::meta_command::{Change, CreateGroup};
+    use pontoon_node::meta::{GroupKind, MetaCommand, StoreRecord};
     use pontoon_proto::metadata::KEYSPACE;
     use pontoon_tls::PeerCertificate;
 
     use super::*;
 
+    /// Checks a request in a cluster with a tenant, where host names select keyspaces.
     fn check(request: &Request<()>) -> Result<(), Status> {
-        super::check(request, &Registry::default())
+        let mut registry = Registry::bootstrap([StoreRecord { store: 1, ..StoreRecord::default() }]);
+        let create =
+            CreateGroup { name: "tenant-a".into(), kind: GroupKind::Kv as i32, replicas: 0, wished: 1 };
+        assert!(
+            registry.apply(&MetaCommand { change: Some(Change::CreateGroup(create)) }.to_bytes()).is_done()
+        );
+        super::check(request, &registry)
     }
 
     fn request(path: &str, server_name: Option<&str>, host: Option<&str>, keyspaces: &[&str]) -> Request<()> {
