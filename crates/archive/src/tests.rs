@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::Bucket;
-use pontoon_kv::archive::{LOG_MAGIC, Moment};
+use pontoon_kv::archive::Moment;
+use pontoon_kv::internal::log::CONTROLLED_LOG_MAGIC;
 use pontoon_node::meta::Registry;
 use pontoon_proto::v1::LogEntry;
 use prost::Message as _;
@@ -46,7 +47,7 @@ async fn names(bucket: &Bucket) -> Vec<String> {
 fn log_file(group: u64, after: u64, last: u64) -> Vec<u8> {
     let entry = |index| LogEntry { index, id: Bytes::new(), data: format!("{group}/{index}").into() };
     let entries = (after + 1..=last).flat_map(|index| entry(index).encode_length_delimited_to_vec());
-    LOG_MAGIC.iter().copied().chain(entries).collect()
+    CONTROLLED_LOG_MAGIC.iter().copied().chain(entries).collect()
 }
 
 /// Adds a backup of a log, taken at `second`, to the batch. It has the entries after `after` up to `last`,
