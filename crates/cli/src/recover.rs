@@ -155,7 +155,7 @@ fn remedy(GroupSummary { group: name, group_id: id, kind, .. }: &GroupSummary) -
     }
     match kind.as_str() {
         "log" => format!(
-            "{name} is gone: run `pontoon log delete {name} --id {id:016x}`, then `pontoon restore BACKUP --at TIME`, with a time before the deletion."
+            "{name} is gone: run `pontoon log delete {name} --id {id:016x}`, then `pontoon restore BACKUP --keyspace {name} --at TIME`, with a time before the deletion."
         ),
         _ => format!(
             "{name} is gone: run `pontoon keyspace delete {name}`, then `pontoon restore BACKUP --keyspace {name} --at TIME`, with a time before the deletion."
