@@ -2,7 +2,7 @@
 //!
 //! `tests/golden/managed-0.3.0.tar.gz` was packed from the output of [`write`] at that release. The store did not shut down, so its
 //! log has batches of commands that no snapshot covers. `managed-0.4.tar.gz` is the same at the cluster version 0.4, whose
-//! registry has the versions of state types.
+//! registry has the versions of state types. `managed-0.5.tar.gz` also has commands with prerequisites.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -66,6 +66,9 @@ async fn write() {
     }
     assert!(group.applied_index().await.unwrap().0 < 100, "the commands share no entries");
     group.propose_once(REQUEST, [0]).await.unwrap();
+    let applied = group.applied_index().await.unwrap();
+    group.propose_if(applied, [2]).await.unwrap();
+    group.propose_if(applied, [3]).await.unwrap_err();
     std::process::exit(0);
 }
 
@@ -114,5 +117,18 @@ async fn the_finalized_versions_of_the_cluster_version_0_4_are_kept() {
     assert_eq!(group.version().await, Ok(2));
     assert_eq!(group.propose_once(REQUEST, [0]).await.unwrap()[..], [COMMANDS + 1]);
     assert_eq!(group.propose([1]).await.unwrap()[..], [COMMANDS + 1]);
+    store.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_prerequisites_of_the_cluster_version_0_5_have_the_same_outcomes() {
+    let dir = tempfile::tempdir().unwrap();
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/managed-0.5.tar.gz");
+    pontoon_testing::unpack(&golden, dir.path());
+    assert_eq!(stored_version(dir.path()), ClusterVersion::V0_5);
+    let store = start(dir.path()).await;
+    let group = store.group(GROUP).await.unwrap();
+    assert_eq!(group.propose_once(REQUEST, [0]).await.unwrap()[..], [COMMANDS + 1]);
+    assert_eq!(group.query("").await.unwrap()[..4], [COMMANDS + 1, COMMANDS, COMMANDS + 1, COMMANDS]);
     store.shutdown().await;
 }

@@ -31,6 +31,11 @@ async fn the_directory_of_release_0_4_opens_with_its_leases_rewinds_and_moves() 
     assert_opens_whole("store-0.4.0").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directory_of_the_cluster_version_0_5_opens_with_its_reused_names_and_restored_logs() {
+    assert_opens_whole("store-0.5").await;
+}
+
 async fn assert_opens_whole(directory: &str) {
     let golden = golden_directory(directory);
     let mut cluster = Cluster::new_open(Open::Golden, 1, &[]);
