@@ -104,8 +104,8 @@ fn check_not_lost(log: &PinnedLog, from: LogIndex) -> Result<(), Status> {
     let beyond = control.lost().last().copied().filter(|_| from > log.next_index());
     match lost.or(beyond).filter(|_| from > log.trim().through) {
         Some(lost) => Err(Status::failed_precondition(format!(
-            "cannot read from {from}: the entries after {} may be lost, because the log was restored, promoted by force or \
-             recovered; discard what you have read after that entry, and read from {}",
+            "cannot read from {from}: the entries after {} may be lost, because the log was restored, promoted by force, \
+             recovered or created again; discard what you have read after that entry, and read from {}",
             lost.after,
             lost.after + 1
         ))),

@@ -1,4 +1,5 @@
-//! Records a keyspace's position under the names that it is about to give up. The registry's `name_floors.rs` has the design.
+//! Records the position of a keyspace or log under the names that it is about to give up. The registry's `name_floors.rs` has the
+//! design.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use pontoon_cluster::hosts;
 use pontoon_cluster::internal::record_positions;
 use pontoon_kv::keyspace::HostMeaning;
 use pontoon_node::meta::internal::{NamePosition, RecordPositions};
-use pontoon_node::meta::{ClusterVersion, DEFAULT_GROUP, GroupKind, GroupRecord, canonical_host};
+use pontoon_node::meta::{ClusterVersion, DEFAULT_GROUP, GroupRecord, canonical_host};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use tonic::{Request, Status};
@@ -21,13 +22,13 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 const UNCONFIRMED_REVISIONS: i64 = 1_000_000_000_000;
 
 impl AdminService {
-    /// Returns the position of a keyspace, from one of its replicas.
+    /// Returns the position of a keyspace or log, from one of its replicas.
     pub(crate) async fn keyspace_position(
         &self,
         mut request: Request<api::DescribePositionRequest>,
     ) -> Result<api::DescribePositionResponse, Status> {
         let (registry, id) = (self.registry(), request.get_ref().id);
-        let record = registry.groups.get(&id).filter(|record| record.kind() == GroupKind::Kv);
+        let record = registry.groups.get(&id).filter(|record| record.floor_name().is_some());
         let record =
             record.ok_or_else(|| Status::not_found(format!("there is no keyspace with the id {id:016x}")))?;
         let silent = || Status::unavailable(format!("no replica of {} responds", record.name));
@@ -37,16 +38,20 @@ impl AdminService {
         }
         self.awake(record.id()).await;
         let barrier = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(record.id())).await;
+        let is_current = matches!(barrier, Ok(Ok(_)));
+        if let Some(log) = self.directory.log(record.id()) {
+            return Ok(self.log_position(&log, is_current));
+        }
         let keyspace = self.directory.keyspace(record.id()).ok_or_else(silent)?;
-        Ok(keyspace.position(matches!(barrier, Ok(Ok(_))), registry.restore_source(id).is_some()))
+        Ok(keyspace.position(is_current, registry.restore_source(id).is_some()))
     }
 
-    /// Records the positions of keyspaces that are about to be deleted.
+    /// Records the positions of keyspaces and logs that are about to be deleted.
     pub(crate) async fn release_names(
         &self,
         records: impl Iterator<Item = &GroupRecord>,
     ) -> Result<(), Status> {
-        let names = |record: &GroupRecord| [std::slice::from_ref(&record.name), record.aliases()].concat();
+        let names = |record: &GroupRecord| [record.floor_name().as_slice(), record.aliases()].concat();
         self.release(records.map(|record| (record, names(record))).collect()).await
     }
 
@@ -75,8 +80,7 @@ impl AdminService {
             return Ok(());
         }
         keyspaces.retain(|(record, names)| {
-            let may_have_served = record.kind() == GroupKind::Kv && !registry.is_standby_copy(record.group);
-            may_have_served && record.retired.is_none() && !names.is_empty()
+            !registry.is_standby_copy(record.group) && record.retired.is_none() && !names.is_empty()
         });
         let positions =
             join_all(keyspaces.into_iter().map(|(record, names)| self.name_position(record.group, names)));

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
+use pontoon_cluster::KeyspaceDirectory;
 use pontoon_cluster::dormant::Positions;
 use pontoon_cluster::placement::CatchUp;
 use pontoon_kv::{ETCD_VERSION, Engine, MaintenanceStats};
@@ -67,6 +68,7 @@ const STREAMS_MAX: u32 = 16;
 /// Returns the HTTP endpoints of one store. `lost_lines` counts the log lines that could not be written to stdout or stderr.
 pub fn routes(
     measured: Measured,
+    directory: Arc<KeyspaceDirectory>,
     upkeep: Arc<MaintenanceStats>,
     stages: Stages,
     files: Files,
@@ -91,8 +93,16 @@ pub fn routes(
     };
     let ours = metrics.sub_registry_with_prefix("pontoon");
     ours.register_collector(Box::new(KeyspaceMetrics { engine: engine.clone(), upkeep }));
-    ours.register_collector(Box::new(LimitMetrics { engine: engine.clone(), registry: exposure.registry() }));
-    ours.register_collector(Box::new(SpaceMetrics { engine: engine.clone(), registry: exposure.registry() }));
+    ours.register_collector(Box::new(LimitMetrics {
+        engine: engine.clone(),
+        directory: Arc::clone(&directory),
+        registry: exposure.registry(),
+    }));
+    ours.register_collector(Box::new(SpaceMetrics {
+        engine: engine.clone(),
+        directory,
+        registry: exposure.registry(),
+    }));
     ours.register_collector(Box::new(damage::DamageMetrics { node: node.clone(), engine: engine.clone() }));
     ours.register_collector(Box::new(ReplicationMetrics {
         node: node.clone(),

@@ -4,6 +4,8 @@
 //! keyspace's position under it. A keyspace that takes the name later gets that position as its *floor*, in the same command. It
 //! passes the floor through its own log before it serves a call: it raises its revision and term, and compacts. A resumed watch
 //! then gets a compaction error, which is the only signal that etcd's clients understand.
+//!
+//! A log's position is its last index. The next log with its name skips the indexes up to the floor, as lost ones.
 
 use std::collections::BTreeMap;
 

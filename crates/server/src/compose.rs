@@ -180,6 +180,7 @@ impl RunningStore {
         };
         let pages = health::routes(
             measured,
+            Arc::clone(&directory),
             Arc::clone(&upkeep),
             self.stages.clone(),
             files.clone(),

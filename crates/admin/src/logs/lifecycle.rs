@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
 use pontoon_gateway::Caller;
 use pontoon_kv::internal::log::{TrimOutcome, TrimReply, load_command};
@@ -14,7 +15,7 @@ use pontoon_proto::v1::logs_client::LogsClient;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::{BARRIER_TIMEOUT, LogLocation, not_read, refused};
+use super::{BARRIER_TIMEOUT, LogLocation, not_executed, not_read, refused};
 use crate::AdminService;
 
 /// The most bytes of records in one step of a load.
@@ -95,7 +96,8 @@ impl AdminService {
         self.engine.fence_gate().pass(log.group(), || self.log_ownership(log) != Ownership::Serving).await?;
         self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
         authorization.confirm(log.gate()).await?;
-        check_serves(self.log_ownership(log))
+        check_serves(self.log_ownership(log))?;
+        self.pass_log_floor(log).await
     }
 
     /// Refuses a write to a log that does not serve. The log checks that again when it applies the write, except for a load
@@ -107,7 +109,39 @@ impl AdminService {
             // This replica may lag behind the log's opening.
             let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(log.group())).await;
         }
-        check_serves(self.log_ownership(log))
+        check_serves(self.log_ownership(log))?;
+        self.pass_log_floor(log).await
+    }
+
+    /// Returns the command that the log must apply before it serves, because an earlier log has used its name.
+    fn floor_command(&self, log: &LogState) -> Option<Bytes> {
+        let floor = self.registry.borrow().name_floor(log.group().0)?;
+        log.control().borrow().floor_command(floor)
+    }
+
+    /// The first call proposes the floor, so a new log can still be loaded until a client uses it.
+    async fn pass_log_floor(&self, log: &LogState) -> Result<(), Status> {
+        let Some(command) = self.floor_command(log) else { return Ok(()) };
+        let pass = async {
+            self.propose_to_log(log, &Authorization::default(), command).await?;
+            self.node.read_barrier(log.group()).await.map(drop).map_err(|error| not_read(&error))
+        };
+        // Whatever has become of that command, the client's own request was not proposed.
+        Box::pin(pass).await.map_err(not_executed)
+    }
+
+    /// Describes the position of a log's local replica. `is_current` says that a read barrier has just succeeded.
+    pub(crate) fn log_position(&self, log: &LogState, is_current: bool) -> api::DescribePositionResponse {
+        let (ownership, floor) = (self.log_ownership(log), self.registry().name_floor(log.group().0));
+        let last = log.last().borrow().0;
+        api::DescribePositionResponse {
+            revision: last.cast_signed(),
+            term: 0,
+            is_current,
+            is_incoming: ownership.is_incoming(),
+            has_left: matches!(ownership, Ownership::Left(_)),
+            passed_floor: floor.filter(|_| self.floor_command(log).is_none()).map_or(0, |floor| floor.serial),
+        }
     }
 
     async fn require_loading(&self) -> Result<(), Status> {

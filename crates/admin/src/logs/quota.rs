@@ -16,9 +16,7 @@ use tonic::Status;
 use super::{BARRIER_TIMEOUT, blocking};
 use crate::AdminService;
 
-/// A log that is found above the default quota gets twice its size, rounded up to a multiple of this.
-const OWN_QUOTA_UNIT_BYTES: u64 = 2 << 20;
-/// The longest time for which a write waits for the registry to record that quota.
+/// The longest time for which a write waits for the registry to record the own quota of a log above the default.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error for a write that does not fit.
@@ -35,12 +33,9 @@ impl AdminService {
         self.registry.borrow().group(log.group())?.limits?.storage_bytes
     }
 
-    /// Returns a log's own quota, or else the stores' default. No write takes a log above the default, so a log that is above it
-    /// is older than that quota, and must keep working.
+    /// Returns a log's own quota, or else the one that follows from the stores' default.
     pub(crate) fn log_quota(&self, log: &LogState) -> Option<u64> {
-        let (used, default) = (log.used_bytes(), self.health.limits.quota_bytes);
-        let of_old_log = used.saturating_mul(2).next_multiple_of(OWN_QUOTA_UNIT_BYTES);
-        self.own_quota(log).or_else(|| default.map(|quota| if used > quota { of_old_log } else { quota }))
+        self.own_quota(log).or_else(|| Some(log.default_quota(self.health.limits.quota_bytes?)))
     }
 
     /// Returns the quota for a write. Records that of a log above the default, so that it does not grow with the log.

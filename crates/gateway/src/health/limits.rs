@@ -1,9 +1,10 @@
-//! Metrics of the keyspaces that have their own limits, labelled by keyspace. Other keyspaces get no series here.
+//! Metrics of the keyspaces and logs that have their own limits, labelled by name. Others get no series here.
 
 use std::fmt::Error;
 use std::sync::Arc;
 
-use pontoon_kv::{Engine, Keyspace, Limited, Tenant as _};
+use pontoon_cluster::KeyspaceDirectory;
+use pontoon_kv::{Engine, Keyspace, Limited, Tenant};
 use pontoon_node::meta::Registry;
 use pontoon_proto::v1::KeyspaceLimits;
 use prometheus_client::collector::Collector;
@@ -16,6 +17,7 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub(super) struct LimitMetrics {
     pub(super) engine: Engine,
+    pub(super) directory: Arc<KeyspaceDirectory>,
     /// The source of the keyspaces' names.
     pub(super) registry: watch::Receiver<Arc<Registry>>,
 }
@@ -36,8 +38,8 @@ fn limits(limited: &Limited) -> impl Iterator<Item = (&'static str, u64)> {
 }
 
 /// Returns a keyspace's current usage of the resources that have a quota, as opposed to a rate limit.
-fn usage(keyspace: &Keyspace) -> [(&'static str, u64); 4] {
-    [
+fn usage(keyspace: &Keyspace) -> Vec<(&'static str, u64)> {
+    vec![
         ("storage_bytes", keyspace.size_bytes()),
         ("watches", keyspace.watch_count() as u64),
         ("leases", keyspace.lease_count() as u64),
@@ -48,17 +50,18 @@ fn usage(keyspace: &Keyspace) -> [(&'static str, u64); 4] {
 impl Collector for LimitMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let registry = Arc::clone(&self.registry.borrow());
-        let name = |keyspace: &Keyspace| Some(registry.group(keyspace.group())?.name.clone());
-        let found: Vec<_> = self
-            .engine
-            .keyspaces()
-            .into_iter()
-            .filter_map(|keyspace| Some((name(&keyspace)?, keyspace.limited()?, keyspace)))
-            .filter(|(_, limited, _)| *limited.limits() != KeyspaceLimits::default())
-            .collect();
+        let limited = |tenant: &dyn Tenant| {
+            let limited = tenant.limited().filter(|it| *it.limits() != KeyspaceLimits::default())?;
+            Some((registry.group(tenant.group())?.name.clone(), limited))
+        };
+        let keyspaces =
+            self.engine.keyspaces().into_iter().filter_map(|it| Some((limited(&*it)?, usage(&it))));
+        let logs = self.directory.logs().into_iter();
+        let logs = logs.filter_map(|it| Some((limited(&*it)?, vec![("storage_bytes", it.used_bytes())])));
+        let found: Vec<_> = keyspaces.chain(logs).collect();
         let help = "Limits of the keyspaces that have their own limits";
         let mut family = encoder.encode_descriptor("keyspace_limit", help, None, MetricType::Gauge)?;
-        for (name, limited, _) in &found {
+        for ((name, limited), _) in &found {
             for (what, limit) in limits(limited) {
                 let labels = [("keyspace", name.as_str()), ("of", what)];
                 ConstGauge::new(limit as f64).encode(family.encode_family(&labels)?)?;
@@ -66,15 +69,15 @@ impl Collector for LimitMetrics {
         }
         let help = "Resource usage on this store of the keyspaces that have their own limits";
         let mut family = encoder.encode_descriptor("keyspace_use", help, None, MetricType::Gauge)?;
-        for (name, _, keyspace) in &found {
-            for (what, usage) in usage(keyspace) {
+        for ((name, _), usage) in &found {
+            for &(what, usage) in usage {
                 let labels = [("keyspace", name.as_str()), ("of", what)];
                 ConstGauge::new(usage as f64).encode(family.encode_family(&labels)?)?;
             }
         }
         let help = "Requests rejected by a keyspace's rate limits or quotas";
         let mut family = encoder.encode_descriptor("keyspace_refused", help, None, MetricType::Counter)?;
-        for (name, limited, _) in &found {
+        for ((name, limited), _) in &found {
             let labels = [("keyspace", name.as_str())];
             ConstCounter::new(limited.refused()).encode(family.encode_family(&labels)?)?;
         }

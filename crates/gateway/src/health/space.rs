@@ -1,8 +1,9 @@
-//! Metrics of the key-value engine's disk use, and of the keyspaces that are closest to their quotas.
+//! Metrics of the key-value engine's disk use, and of the keyspaces and logs that are closest to their quotas.
 
 use std::fmt::Error;
 use std::sync::Arc;
 
+use pontoon_cluster::KeyspaceDirectory;
 use pontoon_kv::Engine;
 use pontoon_node::meta::Registry;
 use prometheus_client::collector::Collector;
@@ -18,6 +19,7 @@ const FULLEST_MAX: usize = 20;
 #[derive(Debug)]
 pub(super) struct SpaceMetrics {
     pub(super) engine: Engine,
+    pub(super) directory: Arc<KeyspaceDirectory>,
     pub(super) registry: watch::Receiver<Arc<Registry>>,
 }
 
@@ -55,10 +57,10 @@ impl Collector for SpaceMetrics {
             )?)?;
         }
         let registry = Arc::clone(&self.registry.borrow());
-        let help = "Fraction of its quota that a keyspace uses, for the fullest keyspaces of this store";
+        let help = "Fraction of its quota that a keyspace or log uses, for the fullest ones of this store";
         let mut family =
             encoder.encode_descriptor("keyspace_quota_used_ratio", help, None, MetricType::Gauge)?;
-        for (group, fraction) in self.engine.fullest(FULLEST_MAX) {
+        for (group, fraction) in self.engine.fullest(&self.directory.logs(), FULLEST_MAX) {
             if let Some(record) = registry.group(group) {
                 ConstGauge::new(fraction)
                     .encode(family.encode_family(&[("keyspace", record.name.as_str())])?)?;

@@ -1,11 +1,15 @@
 //! The space that a keyspace or a log takes on this store, and waiting for its garbage to be reclaimed.
 
+use std::sync::Arc;
+
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::oneshot;
 
+use crate::Tenant as _;
 use crate::db::{Table, prefix_range};
 use crate::engine::Engine;
 use crate::error::StoreError;
+use crate::log::LogState;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::{compaction, keys};
@@ -53,16 +57,21 @@ impl Engine {
         usage(&ReadSnapshot { tables, snapshot: tables.snapshot(), slot, meta }).map(Some)
     }
 
-    /// The open keyspaces that use the largest fractions of their quotas, fullest first, at most `count` of them. Empty
-    /// until [`run_maintenance`](crate::run_maintenance) runs, which knows the store's default quota.
+    /// The open keyspaces and `logs` that use the largest fractions of their quotas, fullest first, at most `count` of them.
+    /// Empty until [`run_maintenance`](crate::run_maintenance) runs, which knows the store's default quota.
     #[must_use]
-    pub fn fullest(&self, count: usize) -> Vec<(GroupId, f64)> {
+    pub fn fullest(&self, logs: &[Arc<LogState>], count: usize) -> Vec<(GroupId, f64)> {
         let Some(limits) = self.tables().default_limits.get() else { return Vec::new() };
         let fraction = |keyspace: &Keyspace| {
             let quota = keyspace.quota_bytes(limits);
             (quota > 0).then(|| (keyspace.group(), keyspace.size_bytes() as f64 / quota as f64))
         };
         let mut all: Vec<_> = self.keyspaces().iter().filter_map(|keyspace| fraction(keyspace)).collect();
+        all.extend(logs.iter().filter_map(|log| {
+            let own = log.limited().and_then(|limited| limited.limits().storage_bytes);
+            let quota = own.or_else(|| Some(log.default_quota(limits.quota_bytes?)))?;
+            (quota > 0).then(|| (log.group(), log.used_bytes() as f64 / quota as f64))
+        }));
         all.sort_unstable_by(|(_, a), (_, b)| b.total_cmp(a));
         all.truncate(count);
         all

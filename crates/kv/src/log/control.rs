@@ -6,6 +6,7 @@
 //! The record and its commands need the cluster version 0.5. A log without the record serves, and has the offset 0.
 
 use bytes::Bytes;
+use pontoon_node::meta::internal::NameFloor;
 use pontoon_proto::v1::{LoadLogRequest, LostIndexes, MoveState};
 use prost::Message;
 
@@ -153,6 +154,15 @@ impl Control {
     pub fn raise_command(&self, id: u64, by: u64) -> Option<Bytes> {
         (id > self.raised).then(|| Step::Raise(Raise { id, by }).command())
     }
+
+    /// Returns the command that skips the indexes of earlier logs with this log's name, unless the next index is above them.
+    #[must_use]
+    pub fn floor_command(&self, floor: NameFloor) -> Option<Bytes> {
+        let is_passed = self.offset >= floor.revision.unsigned_abs().min(OFFSET_MAX)
+            || floor.next_revision() == 0
+            || (floor.is_guess && self.source != 0);
+        (!is_passed).then(|| Step::PassFloor(floor.next_revision().unsigned_abs()).command())
+    }
 }
 
 /// Returns the bytes that count against a log's quota: those of its entries with their ids, and of its snapshot.
@@ -175,7 +185,7 @@ pub fn load_command(request: LoadLogRequest) -> Bytes {
 
 #[derive(Clone, PartialEq, Message)]
 struct ControlCommand {
-    #[prost(oneof = "Step", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5")]
     step: Option<Step>,
 }
 
@@ -190,6 +200,9 @@ pub(super) enum Step {
     Raise(Raise),
     #[prost(message, tag = "4")]
     Load(LoadLogRequest),
+    /// Raises the offset to this value, unless it is there already.
+    #[prost(uint64, tag = "5")]
+    PassFloor(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

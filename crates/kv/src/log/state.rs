@@ -20,6 +20,9 @@ use crate::mvcc::slot::SlotMeta;
 use crate::mvcc::state::{LimitState, Tenant};
 use crate::ownership::Ownership;
 
+/// A log that is found above the default quota gets twice its size, rounded up to a multiple of this.
+const OWN_QUOTA_UNIT_BYTES: u64 = 2 << 20;
+
 /// One log's state on this store. Reads see the locally applied entries; reads and appends never block each other.
 pub struct LogState {
     engine: Engine,
@@ -165,6 +168,14 @@ impl LogState {
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Acquire)
+    }
+
+    /// Returns the quota of a log that has none of its own. No write takes a log above the stores' `default`, so a log that is above
+    /// it is older than that quota, and must keep working.
+    #[must_use]
+    pub fn default_quota(&self, default: u64) -> u64 {
+        let used = self.used_bytes();
+        if used > default { used.saturating_mul(2).next_multiple_of(OWN_QUOTA_UNIT_BYTES) } else { default }
     }
 
     /// Returns a receiver that changes when this replica is closed.

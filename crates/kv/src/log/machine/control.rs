@@ -13,7 +13,7 @@ use crate::db::{Batch, Table};
 use crate::log::control::{CONTROL_KEY, Control, LOST_RANGES_MAX, OFFSET_MAX, Raise, SavedControl, Step};
 use crate::log::records::{Blob, head_key, id_key, last_of, remembered_key};
 use crate::log::trim_command::{SNAPSHOT_BYTES_MAX, TrimOutcome};
-use crate::ownership::{Event, Load, next};
+use crate::ownership::{Event, Load, Ownership, next};
 
 fn id_of(record: &LogRecord) -> Option<EntryId> {
     let id = EntryId(u128::from_be_bytes(record.id[..].try_into().ok()?));
@@ -32,6 +32,14 @@ impl LogMachine {
                     let mut control = Control::clone(&self.control);
                     control.raised = id.max(control.raised);
                     control.skip(by, last_of(&self.meta).0, index.0);
+                    self.put_control(control, writes);
+                }
+                return TrimOutcome::Done;
+            }
+            Step::PassFloor(offset) => {
+                if self.control.ownership(false) == Ownership::Serving && offset > self.control.offset {
+                    let mut control = Control::clone(&self.control);
+                    control.skip(offset - control.offset, last_of(&self.meta).0, index.0);
                     self.put_control(control, writes);
                 }
                 return TrimOutcome::Done;
