@@ -10,7 +10,7 @@ use crate::format::incoming;
 use crate::reader::selection::Data;
 use crate::restore::log::LogCopy;
 use crate::snapshot::Scratch;
-use crate::{Download, Error, now_ms};
+use crate::{Download, Error};
 
 /// Whether the registry records the log `name` as promoted.
 pub(super) fn is_promoted(registry: &Registry, name: &str) -> bool {
@@ -18,7 +18,7 @@ pub(super) fn is_promoted(registry: &Registry, name: &str) -> bool {
         && registry.group_named(name).is_some_and(|record| record.kind() == GroupKind::Log)
 }
 
-/// Loads a log, and records it as promoted. `is_fenced` says whether the primary's cluster version lets it fence logs.
+/// Loads a log, and records it as promoted.
 ///
 /// # Errors
 /// [`Error::Unavailable`] while the primary has not confirmed the log's last entry.
@@ -27,9 +27,8 @@ pub(super) async fn detach(
     download: &Download,
     log: &SavedGroup,
     request: Promotion,
-    is_fenced: bool,
 ) -> anyhow::Result<()> {
-    let (name, awaits_fence) = (&log.name, is_fenced && !request.force);
+    let (name, awaits_fence) = (&log.name, !request.force);
     let unconfirmed =
         || Error::Unavailable(format!("the primary has not confirmed the last entries of the log {name}"));
     let Some(point) = download.locate(log.id).await? else {
@@ -47,15 +46,6 @@ pub(super) async fn detach(
     }
     let file = data.copy_to(log, Scratch::new()?).await?;
     Box::pin(LogCopy::load(cluster.session, &log.definition(), file.path())).await?;
-    let stands = cluster
-        .registry()
-        .standby()
-        .and_then(|it| it.request(name))
-        .is_some_and(|it| it.fence == request.fence);
-    // Without a fence the log may lack entries, and the registry records that only for a forced request.
-    if stands && !is_lossless && !request.force {
-        cluster.change(&RestoreCommand::promote(vec![name.clone()], true, now_ms())).await?;
-    }
     cluster.change(&RestoreCommand::detach([(name.clone(), request.fence, is_lossless)])).await?;
     if !is_promoted(&cluster.registry(), name) {
         bail!(Error::Unavailable("the promotion was cancelled".to_owned()));

@@ -274,12 +274,10 @@ impl<'a> Promoter<'a> {
         if due.is_empty() {
             return Ok(Vec::new());
         }
-        let is_fenced = primary.borrow().catalogue.as_ref().is_some_and(|(.., extras)| extras.fences_logs);
         let ids: Vec<_> = due.iter().map(|(log, _)| log.id).collect();
         let (download, mut results) = (Download::new(&cluster.bucket, &ids, Until::Now).await?, Vec::new());
         for (log, request) in due {
-            results
-                .push(omission(&log.name, logs::detach(cluster, &download, log, request, is_fenced).await));
+            results.push(omission(&log.name, logs::detach(cluster, &download, log, request).await));
         }
         Box::pin(self.open_promoted(primary)).await?;
         Ok(results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?)

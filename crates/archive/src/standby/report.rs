@@ -23,6 +23,8 @@ const MOVED: &str = "a move to another cluster has fenced it; finish or cancel t
 const INCOMING: &str =
     "the primary has not uploaded it yet; finish or cancel a restore, import or move into it there";
 const MOVING_IN: &str = "a move into the primary had not finished; if the move's source no longer serves it, promote it by name with --force";
+const UNFENCED_LOG: &str = "it is a log, which the primary cannot fence below the cluster version 0.5; finalize the primary's upgrade, or \
+                            promote the keyspaces by name, stop the log's writers, and promote the rest with --force";
 /// The interval at which a definition is applied again while it differs.
 const REDEFINE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -118,7 +120,7 @@ pub(super) fn publish(
     let history_age_ms =
         history::began_ms(&cluster.standby.history).map_or_else(|| elapsed_ms(polled), age_ms);
     let mut worst_ms = history_age_ms;
-    if let Some((at_ms, catalogue, _)) = &primary.catalogue {
+    if let Some((at_ms, catalogue, extras)) = &primary.catalogue {
         worst_ms = check.behind_ms.unwrap_or_else(|| age_ms(*at_ms).max(elapsed_ms(polled)));
         let promoted = claim.record().groups;
         for group in
@@ -133,6 +135,9 @@ pub(super) fn publish(
                 check.losses.insert(log.name.clone(), why.clone());
                 check.not_ready.insert(log.name.clone(), why);
             }
+        } else if !extras.fences_logs {
+            let logs = catalogue.groups.iter().filter(|group| group.is_log);
+            check.not_ready.extend(logs.map(|log| (log.name.clone(), UNFENCED_LOG.to_owned())));
         }
     } else {
         check.not_ready.insert(String::new(), UNREAD.to_owned());

@@ -29,8 +29,6 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const NAMED_MAX: usize = 10;
 const OTHER_OWNER: &str =
     "another standby has fenced the primary; if that one is gone, run `pontoon standby unfence`";
-const NOT_FENCED: &str = "the primary's cluster version is below 0.5, so it has not fenced this log; the copy lacks the entries that it \
-                          acknowledged after its last upload";
 const NOT_SERVED: &str = "the primary had not served it; repeat its restore, import or move against this cluster, after --cancel for \
                           a move that has fenced its source";
 
@@ -368,7 +366,6 @@ async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
             listed(left_out)
         ));
     }
-    let was_known = [&state.following[..], &state.forced].concat();
     let (mut losses, was_complete) = (Losses::new(&names, yes || dry_run), state.complete);
     let accepted =
         if force { losses.accept(&checked, "this command has promoted nothing")? } else { Vec::new() };
@@ -405,10 +402,6 @@ async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
                 } else if !force {
                     losses.known.insert(name.clone(), NOT_SERVED.to_owned());
                 }
-            }
-            // Only a log is promoted without the primary's confirmation unless the request is forced.
-            for name in state.forced.iter().filter(|name| !force && !was_known.contains(name)) {
-                losses.known.insert(name.clone(), NOT_FENCED.to_owned());
             }
             let is_whole = state.omitted.is_empty() || was_complete || yes;
             print(state, losses.known, global)?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use pontoon_bucket::testing::Fault;
 use pontoon_client::{CallError, Client};
-use pontoon_harness::{Cli, Cluster, Stage, catalogued, retry, shipped};
+use pontoon_harness::{Cli, Cluster, Stage, catalogued, metric, retry, shipped};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{AppendLogRequest, TailLogRequest};
 use serde_json::{Value, json};
@@ -91,6 +91,27 @@ async fn a_planned_promotion_keeps_every_acknowledged_entry_and_its_index() {
     primary.run_until(0, &["log", "append", "events", "back"], |appended| appended.is_some());
     assert_lost(&old, next + 1);
     assert_eq!(read(&old, "events", last + 1).len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_planned_promotion_is_refused_if_the_primary_cannot_fence_its_logs() {
+    let stage = Stage::new();
+    let url = stage.server.url("b");
+    let flags = ["--backup-to", &url, "--backup-interval=200ms", "--finalize-after=off"];
+    let primary = stage.cluster(1, &flags).started();
+    primary.cli(0).done(&["log", "create", "events"]);
+    let index = append(&primary.cli(0), "first");
+    catalogued(&stage, "events").await;
+    shipped(&stage, &primary, ("log", "events"), index.cast_signed()).await;
+    let standby = stage.cluster(1, &["--standby-of", &url]).started();
+    standby.run_until(0, &["upgrade", "finalize"], |it| it.is_some());
+    standby.run_until(0, &["standby", "promote", "default", "--dry-run"], |plan| plan.is_some());
+
+    let cli = standby.cli(0);
+    cli.refused(&["standby", "promote", "--wait=1s"], "the primary cannot fence");
+    assert_eq!(cli.done(&["standby", "promote", "default"])["promoted"], json!(["default"]));
+    assert_eq!(cli.done(&["standby", "promote", "--force", "--yes"])["forced"], json!(["events"]));
+    assert_eq!(read(&cli, "events", 0), [(index, "first".to_owned())]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,6 +200,8 @@ async fn a_log_stays_within_its_quota_and_an_older_one_above_it_keeps_working() 
     assert_eq!(results.iter().filter(|result| is_full(result)).count(), 3, "{results:?}");
     let (_, status, _) = cli.try_run(&["status"]);
     assert!(status.contains("the log events is nearly full"), "{status}");
+    let used = metric(&cluster, 0, r#"pontoon_keyspace_quota_used_ratio{keyspace="events"}"#);
+    assert!(used.is_some_and(|used| (0.9..=1.0).contains(&used)), "{used:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,6 +217,7 @@ async fn a_log_has_rate_limits_and_a_class_and_other_settings_are_refused_with_a
     .await;
     assert!(refused.message().contains("the log is over its limit of 1 requests"), "{refused}");
     assert!(refused.metadata().get("pontoon-outcome").is_some_and(|outcome| outcome == "not-executed"));
+    assert!(metric(&cluster, 0, r#"pontoon_keyspace_refused_total{keyspace="events"}"#) > Some(0.0));
     let described = cli.done(&["log", "set", "events", "--requests", "none"]);
     assert!(described["limits"]["class"] == "background" && described["use"]["refused"].as_u64() > Some(0));
     cluster.run_until(0, &["log", "append", "events", "elastic"], |appended| appended.is_some());
@@ -203,4 +227,25 @@ async fn a_log_has_rate_limits_and_a_class_and_other_settings_are_refused_with_a
     cli.refused(&["keyspace", "clone", "events", "copy"], "pontoon log clone");
     cli.refused(&["keyspace", "move", "events", "--to", "127.0.0.1:1"], "only a standby can fence a log");
     cli.refused(&["keyspace", "describe", "events"], "it is a log");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_log_under_a_used_name_fails_the_readers_of_the_former_one() {
+    let cluster = Cluster::start(2, &[]);
+    let (cli, mut seen) = (cluster.cli(0), Vec::new());
+    for generation in 0..3 {
+        cli.done(&["log", "create", "events", "--replicas", "1"]);
+        // The first call to the new log is a read, and then a write.
+        seen.iter().take(generation % 2).for_each(|index| assert_lost(&cli, index + 1));
+        let new = ["a", "b", "c"].map(|data| (append(&cli, data), data.to_owned()));
+        for cli in [cluster.cli(0), cluster.cli(1)] {
+            assert_eq!(read(&cli, "events", 1), new);
+            seen.iter().for_each(|index| assert_lost(&cli, index + 1));
+        }
+        seen.extend([new[0].0, new[2].0]);
+        delete(&cli);
+    }
+    // The log's indexes say nothing about a keyspace's revisions.
+    cli.done(&["keyspace", "create", "events"]);
+    assert_eq!(cli.done(&["put", "k", "v", "--keyspace", "events"])["revision"], 2);
 }
