@@ -194,8 +194,8 @@ def etcd_mutual_tls(cluster: Cluster) -> None:
     stores = [f"{name}={address}" for name, address in zip("abc", ADDRESSES, strict=True)]
     for store, mounts in zip(stores, cluster.init(["init", *stores, "--san=127.0.0.1"]), strict=True):
         name, address = store.split("=")
-        own = {"a": name, **{f"http://{ADDRESSES[0]}:{port}": f"http://{address}:{port}" for port in [2379, 2380]}}
-        cluster.start([own.get(word, word).replace("http:", "https:") for word in etcd_command_line()] + flags, {}, mounts)
+        replaced = {"a": name, **{f"http://{ADDRESSES[0]}:{port}": f"http://{address}:{port}" for port in [2379, 2380]}}
+        cluster.start([replaced.get(word, word).replace("http:", "https:") for word in etcd_command_line()] + flags, {}, mounts)
     cluster.admin.append("--endpoints=127.0.0.1:2379")
     admin = cluster.stores[0].path("/admin")
     cluster.client_ca, cluster.user = None, Pair(admin / "admin.pem", admin / "admin.key")
