@@ -70,6 +70,25 @@ async fn an_oversized_response_is_rejected_with_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_page_above_the_largest_response_is_shortened() {
+    let (_server, mut kv) = filled(30).await;
+    let (mut page, mut keys) = (RangeRequest { limit: 10_000, ..all() }, Vec::new());
+    loop {
+        let found = kv.range(page.clone()).await.unwrap().into_inner();
+        assert_eq!(found.count, 30 - keys.len() as i64);
+        assert!(found.kvs.len() >= 3 || !found.more, "{}", found.kvs.len());
+        keys.extend(found.kvs.iter().map(|kv| (kv.key.clone(), kv.value.len())));
+        if !found.more {
+            break;
+        }
+        // As for an API server, the later pages are in the past, where their length is not known in advance.
+        kv.put(put(29, 1)).await.unwrap();
+        (page.key, page.revision) = ([&keys[keys.len() - 1].0[..], &[0]].concat().into(), 31);
+    }
+    assert_eq!(keys, Vec::from_iter((0..30).map(|n| (put(n, 0).key, VALUE_BYTES))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_lists_queue_and_short_reads_do_not() {
     let (_server, kv) = filled(5).await;
     let lists: Vec<_> = (0..16)

@@ -172,6 +172,11 @@ pub(crate) fn find(
 }
 
 impl List {
+    /// The number of keys that the response returns.
+    pub(crate) fn keys(&self) -> usize {
+        self.wanted.len()
+    }
+
     /// Reads the list's records, and passes them to `sink` encoded as the field `kvs`.
     ///
     /// # Errors

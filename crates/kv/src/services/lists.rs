@@ -4,6 +4,8 @@
 //! real body in the response's extensions, and the [`Lists`] wrapper swaps that in. A long list is read while its
 //! beginning is sent.
 //!
+//! A range with a limit is never too large for the store. It gets a shorter page with `more`, which a paginating client follows.
+//!
 //! If that read fails, the response ends with UNAVAILABLE, so that the client retries. gRPC-Go reports a message that ends early
 //! as INTERNAL, whatever follows it. The message is therefore padded to its announced length before the trailers fail the call.
 
@@ -30,7 +32,7 @@ use crate::cause::FailureCause;
 use crate::check;
 use crate::consensus::Consensus;
 use crate::error::outcome;
-use crate::error::{EtcdError, Fault};
+use crate::error::{EtcdError, Fault, ResponseError};
 use crate::limits::responses::{Meter, ResponseAborted, Rest};
 use crate::mvcc::list::{self, Sink};
 use crate::mvcc::state::Keyspace;
@@ -136,11 +138,15 @@ const CHUNKS_PER_WAKE: usize = 4;
 struct Buffering<'m> {
     meter: &'m mut Meter,
     pieces: Vec<Bytes>,
+    /// The number of records that have fit into the budget.
+    records: usize,
 }
 
 impl Sink for Buffering<'_> {
     fn charge(&mut self, bytes: usize) -> Result<(), Fault> {
-        Ok(self.meter.add(bytes)?)
+        self.meter.add(bytes)?;
+        self.records += 1;
+        Ok(())
     }
 
     fn take(&mut self, piece: Bytes) -> bool {
@@ -230,36 +236,62 @@ struct StartedList {
     revision: i64,
 }
 
+/// The result of an attempt to start a list.
+enum Attempt {
+    Started(StartedList),
+    /// The page exceeds the store's largest response. About half of that is taken by this many keys.
+    Shorten(usize),
+}
+
 /// Finds the key versions that a range request returns, and starts to read their values.
-async fn begin(session: &Session, r: RangeRequest) -> Result<(StartedList, Meter), Status> {
-    let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| -> Result<_, Fault> {
-        let list = reader.find_list(&r, meter)?;
-        let revision = list.revision;
-        let end = RangeResponse { more: list.more, count: list.count, ..RangeResponse::default() };
-        let end = Bytes::from(end.encode_to_vec());
-        let (rest, len) = match list.kvs_len.filter(|len| *len > STREAMING_BYTES_MIN) {
-            Some(kvs_len) => {
-                meter.add_rest(kvs_len)?;
-                let (rest, len) = (Arc::new(Rest::default()), kvs_len + end.len());
-                let mut streamer = Streamer::new(&rest, kvs_len, end);
-                // The read continues in the background. If it fails, the response body ends with an error.
-                let reading = Arc::clone(reader);
-                reader.run_long_read(move || drop(reading.read_list(&list, &mut streamer)));
-                (rest, len)
+fn start(reader: &Arc<Keyspace>, r: &RangeRequest, meter: &mut Meter) -> Result<Attempt, Fault> {
+    let list = reader.find_list(r, meter)?;
+    let (revision, keys) = (list.revision, list.keys());
+    let may_shorten = r.limit > 0 && keys > 1;
+    let end = RangeResponse { more: list.more, count: list.count, ..RangeResponse::default() };
+    let end = Bytes::from(end.encode_to_vec());
+    let (rest, len) = match list.kvs_len.filter(|len| *len > STREAMING_BYTES_MIN) {
+        Some(kvs_len) => {
+            match meter.add_rest(kvs_len) {
+                Err(ResponseError::TooLarge { bytes_max }) if may_shorten => {
+                    return Ok(Attempt::Shorten(keys.min(bytes_max / kvs_len.div_ceil(keys)) / 2));
+                }
+                charged => charged?,
             }
-            // A short response, or one of unknown length, is read completely before it is sent.
-            None => {
-                let mut buffering = Buffering { meter, pieces: Vec::new() };
-                reader.read_list(&list, &mut buffering)?;
-                let mut pieces = buffering.pieces;
-                pieces.extend(Some(end).filter(|end| !end.is_empty()));
-                let len = pieces.iter().map(Bytes::len).sum();
-                (Arc::new(Rest::whole(pieces)), len)
+            let (rest, len) = (Arc::new(Rest::default()), kvs_len + end.len());
+            let mut streamer = Streamer::new(&rest, kvs_len, end);
+            // The read continues in the background. If it fails, the response body ends with an error.
+            let reading = Arc::clone(reader);
+            reader.run_long_read(move || drop(reading.read_list(&list, &mut streamer)));
+            (rest, len)
+        }
+        // A short response, or one of unknown length, is read completely before it is sent.
+        None => {
+            let mut buffering = Buffering { meter, pieces: Vec::new(), records: 0 };
+            match reader.read_list(&list, &mut buffering) {
+                Err(Fault::Answer(ResponseError::TooLarge { .. })) if may_shorten => {
+                    return Ok(Attempt::Shorten(buffering.records / 2));
+                }
+                read => read?,
             }
-        };
-        Ok(StartedList { answer: Arc::new(RemainderGuard(rest)), len, revision })
+            let mut pieces = buffering.pieces;
+            pieces.extend(Some(end).filter(|end| !end.is_empty()));
+            let len = pieces.iter().map(Bytes::len).sum();
+            (Arc::new(Rest::whole(pieces)), len)
+        }
     };
-    gather(&session.keyspace, false, read).await
+    Ok(Attempt::Started(StartedList { answer: Arc::new(RemainderGuard(rest)), len, revision }))
+}
+
+/// Starts a list. Each further attempt at least halves its page.
+async fn begin(session: &Session, mut r: RangeRequest) -> Result<(StartedList, Meter), Status> {
+    loop {
+        let page = r.clone();
+        match gather(&session.keyspace, false, move |reader, meter| start(reader, &page, meter)).await? {
+            (Attempt::Started(list), meter) => return Ok((list, meter)),
+            (Attempt::Shorten(keys), _) => r.limit = i64::try_from(keys.max(1)).unwrap_or(1),
+        }
+    }
 }
 
 /// Encodes the bytes before the field `kvs`: the gRPC message prefix and the response header.
