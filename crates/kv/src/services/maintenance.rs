@@ -147,7 +147,11 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_admin()?;
         let format = snapshot::Format::wanted(request.metadata())?;
-        let place = self.take_snapshot_permit(&keyspace)?;
+        let place = match format {
+            // etcd's tools do not retry. Ours do, and their calls have a short timeout.
+            snapshot::Format::Etcd => self.await_snapshot_permit(&keyspace).await?,
+            snapshot::Format::Pontoon => self.take_snapshot_permit(&keyspace)?,
+        };
         // Keep the versions of an earlier physical compaction out of the snapshot. It is valid with them too.
         let _ = tokio::time::timeout(snapshot::REMOVAL_WAIT_MAX, keyspace.physical.flush()).await;
         let header = self.header(&keyspace, keyspace.revision());

@@ -268,6 +268,14 @@ impl<C: Consensus> EtcdServices<C> {
         })
     }
 
+    /// Like [`Self::take_snapshot_permit`], but first queues for the permit.
+    async fn await_snapshot_permit(&self, keyspace: &Keyspace) -> Result<Permit, Status> {
+        let permit = self.0.snapshots.acquire(of_keyspace(keyspace.group()), 1);
+        tokio::time::timeout(snapshot::QUEUED_MAX, permit)
+            .await
+            .or_else(|_| self.take_snapshot_permit(keyspace))
+    }
+
     fn header(&self, keyspace: &Keyspace, revision: i64) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.consensus().cluster_id(),

@@ -37,6 +37,9 @@ pub(super) const SNAPSHOTS_MAX: usize = 5;
 /// other keyspaces.
 pub(super) const KEYSPACE_SNAPSHOTS_MAX: usize = SNAPSHOTS_MAX - 1;
 
+/// The longest time for which a snapshot in etcd's format waits for one of those streams to end.
+pub(super) const QUEUED_MAX: Duration = Duration::from_secs(600);
+
 /// The maximum number of snapshot chunks that are queued for the client's connection.
 const QUEUED_CHUNKS_MAX: usize = 4;
 

@@ -292,3 +292,17 @@ async fn idle_restores_of_one_keyspace_leave_a_snapshot_slot_for_others() {
     let mut maintenance = MaintenanceClient::new(cluster.channel(0).await);
     maintenance.snapshot(addressed(SnapshotRequest {}, "other")).await.expect("another keyspace is served");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_for_etcdctl_queues_until_a_slot_is_free() {
+    let cluster = single_store().await;
+    let mut client = RawClient::connect(&cluster.endpoint(0));
+    (0..5).for_each(|_| _ = client.open("/pontoon.v1.Restore/Fill", "default"));
+    await_metric(&cluster, "pontoon_admission_rejected_total{pool=\"snapshots\"}", 1).await;
+    let mut maintenance = MaintenanceClient::new(cluster.channel(0).await);
+    let queued = tokio::spawn(async move { maintenance.snapshot(SnapshotRequest {}).await });
+    await_metric(&cluster, "pontoon_admission_delayed_total{pool=\"snapshots\"}", 1).await;
+    drop(client);
+    let mut stream = queued.await.expect("no panic").expect("it gets the free slot").into_inner();
+    assert!(stream.message().await.expect("a chunk").is_some());
+}
