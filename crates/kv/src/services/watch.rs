@@ -94,6 +94,8 @@ struct Watcher {
     next: i64,
     /// The revision that the client requested; 0 for new events only.
     start_revision: i64,
+    /// Whether it continues a watcher of another replica. Its client then has the revision before `start_revision`.
+    is_restored: bool,
     /// The watcher's permits under the store's and the keyspace's limits on watchers.
     _permits: (OwnedSemaphorePermit, Option<WatcherPermit>, QuotaPermit),
 }
@@ -283,6 +285,7 @@ impl<C: Consensus> Stream<C> {
         // As in etcd, an empty key means the smallest key.
         let key = if key.is_empty() { Bytes::from_static(&[0]) } else { key };
         let admitted = self.admit(&r, &key, &range_end);
+        let is_restored = self.resumable.is_some_and(|it| it.position > Some(0));
         if let Some(restoring) = self.resumable.as_mut().and_then(|it| it.position.as_mut()) {
             *restoring = restoring.saturating_sub(1);
         }
@@ -328,6 +331,7 @@ impl<C: Consensus> Stream<C> {
             busy: false,
             next,
             start_revision: r.start_revision,
+            is_restored,
             _permits: place,
         };
         self.watchers.insert(watch_id, Box::new(watcher));
@@ -632,7 +636,8 @@ impl<C: Consensus> Stream<C> {
             .iter_mut()
             .filter_map(|(id, watcher)| {
                 let busy = mem::take(&mut watcher.busy);
-                (watcher.progress_notify && !busy).then_some((*id, watcher.start_revision))
+                let start = watcher.start_revision - i64::from(watcher.is_restored);
+                (watcher.progress_notify && !busy).then_some((*id, start))
             })
             .collect();
         let Some(revision) = self.settled(0) else { return Ok(()) };

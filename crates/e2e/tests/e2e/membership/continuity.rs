@@ -328,3 +328,28 @@ async fn a_store_sends_its_clients_away_only_while_other_stores_may_be_better_of
     let ended = tokio::time::timeout(Duration::from_secs(6), balanced.message()).await;
     ended.expect_err("the last running store keeps its clients");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_watch_gets_progress_notifications_without_a_write() {
+    let (mut cluster, replicas, outside) =
+        start(&[KEEP_HISTORY, "--watch-progress-notify-interval=200ms"]).await;
+    cluster.put(outside[0], "k", "v").await;
+    let create =
+        WatchCreateRequest { key: "k".into(), progress_notify: true, ..WatchCreateRequest::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut client = WatchClient::new(cluster.tenant(outside[0]).channel().await);
+    let responses = client.watch(tokio_stream::once(create).chain(tokio_stream::pending())).await;
+    let mut responses = responses.expect("a stream").into_inner();
+    assert!(next(&mut responses).await.created);
+    // One of the replicas serves the watch.
+    for replica in replicas {
+        cluster.kill(replica);
+        // Notifications of the former replica may still be queued.
+        let killed = Instant::now();
+        while killed.elapsed() < Duration::from_secs(1) {
+            assert!(next(&mut responses).await.events.is_empty());
+        }
+        cluster.restart(replica);
+        cluster.catch_up(replica, cluster.keyspace()).await;
+    }
+}
