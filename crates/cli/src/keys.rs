@@ -15,6 +15,7 @@ use super::Global;
 use super::output::{OutputFormat, print_text, report_error};
 
 mod call;
+pub(crate) mod compact;
 pub(crate) mod history;
 mod show;
 pub(crate) mod usage;

@@ -352,6 +352,9 @@ enum Tool {
     Watch(keys::WatchArgs),
     /// Print the retained versions of a key, with their authors if recorded. Exit codes: 1 no versions; 2 failure
     History(keys::history::HistoryArgs),
+    /// Discard a keyspace's history, which frees its quota
+    #[command(after_help = "Exit codes: 0 success; 2 failure.")]
+    Compact(keys::compact::CompactArgs),
 }
 
 /// The reason why [`parse`] returned no command.
@@ -597,6 +600,7 @@ fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
         Tool::Del(args) => answering(keys::del(args, global)),
         Tool::Watch(args) => answering(keys::follow(args, global)),
         Tool::History(args) => answering(keys::history::run(args, global)),
+        Tool::Compact(args) => answering(keys::compact::run(args, global)),
         Tool::Cid => online(store::identity::cid(global)),
         Tool::Sid => online(store::identity::sid(global)),
         Tool::Memory => online(tuning::memory::run(global)),

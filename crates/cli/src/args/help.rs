@@ -10,7 +10,7 @@ use crate::paint::Paint;
 /// listed under [`OTHER`].
 const GROUPS: &[(&str, &[&str])] = &[
     ("Everyday commands", &["status", "top", "keyspace", "explain", "console", "dev"]),
-    ("Keys", &["get", "put", "del", "watch", "history"]),
+    ("Keys", &["get", "put", "del", "watch", "history", "compact"]),
     ("Setup", &["init", "serve", "create-cluster", "join-cluster", "probe"]),
     ("Stores", &["store", "leave", "moves", "upgrade"]),
     (

@@ -70,7 +70,7 @@ pub(super) fn full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         size(replica.quota_bytes)
     );
     let next = format!(
-        "delete what is not needed in {name} and compact it, or raise its quota: `pontoon keyspace set {name} --storage \
+        "delete what is not needed in {name} and compact it with `pontoon compact --keyspace {name}`, or raise its quota: `pontoon keyspace set {name} --storage \
          SIZE`; the alarm clears automatically below 15/16 of the quota"
     );
     let evidence = "the quota has raised the alarm NOSPACE".to_owned();
@@ -100,7 +100,7 @@ pub(super) fn nearly_full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem>
         ),
         _ => (
             format!(
-                "delete what is not needed in {name} and compact it, or raise its quota: `pontoon keyspace set {name} --storage SIZE`"
+                "delete what is not needed in {name} and compact it with `pontoon compact --keyspace {name}`, or raise its quota: `pontoon keyspace set {name} --storage SIZE`"
             ),
             "old revisions",
         ),

@@ -56,6 +56,8 @@ pub struct Keyspace {
     term_base: AtomicU64,
     /// The serial number of the last floor of a reused name that is applied here.
     pub(crate) passed_floor: AtomicU64,
+    /// The time at which this store last let the API servers' compactor write past the quota.
+    pub(crate) compactor_admitted: Mutex<Option<Instant>>,
     /// The revision that this store has last backed up. It is negated if the keyspace was incoming then.
     pub(crate) backed_up: AtomicI64,
     /// The start of the deduplication window: idempotency keys with an earlier log position are rejected.
@@ -116,6 +118,7 @@ impl Keyspace {
             term: AtomicU64::new(meta.term.0),
             term_base: AtomicU64::new(0),
             passed_floor: AtomicU64::new(0),
+            compactor_admitted: Mutex::default(),
             backed_up: Default::default(),
             floor: AtomicU64::new(floor.0),
             written_bytes: AtomicU64::new(meta.written_bytes),

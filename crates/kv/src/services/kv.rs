@@ -99,6 +99,11 @@ impl<C: Consensus> EtcdServices<C> {
             return Err(EtcdError::TooManyOps.status());
         }
         if txn::puts(&r) {
+            if id.is_none() && keyspace.admits_compactor(&r) {
+                let mut response = Box::pin(self.execute_past_quota(keyspace, r)).await?;
+                self.complete(keyspace, &mut response.header);
+                return self.answer(keyspace, id, response).await;
+            }
             self.check_quota(keyspace, id, r.encoded_len()).await?;
         }
         list_limit::check_txn_response_size(keyspace, &r).await?;

@@ -16,6 +16,7 @@ mod lock;
 mod maintenance;
 mod name_floor;
 mod open_call;
+mod past_quota;
 mod range_stream;
 mod read_check;
 mod renewals;

@@ -25,7 +25,7 @@ use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
-use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
+use crate::nesting::{self, PROST_DEPTH_MAX};
 use crate::ownership::MOVE_FENCE;
 
 /// The maximum number of attempts at a restore step whose outcome is unknown. Steps are idempotent.
@@ -36,8 +36,6 @@ const PAUSE: Duration = Duration::from_millis(500);
 const REWRITE_BYTES_MAX: usize = 33 << 20;
 /// The most keys in the response to a scan.
 const SCAN_KEYS_MAX: i64 = 256;
-/// The number of attempts to get a rewind past a quota alarm, which the keyspace's writers raise again at once.
-const QUOTA_ATTEMPTS: usize = 50;
 
 fn undecodable<E>(_: E) -> Status {
     Status::invalid_argument("pontoon: the enclosed request cannot be decoded")
@@ -287,29 +285,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         if txn::puts(&txn) {
             self.check_rewind_fits(&session, txn.encoded_len() as u64)?;
         }
-        let command = session.wrap(Command::Txn(txn).encode());
-        let clear = Command::Quota { over: false, member: self.consensus().store_id().0 }.encode();
-        for _ in 0..QUOTA_ATTEMPTS {
-            // Propose both commands at once, so that they are very likely adjacent in the log.
-            let cleared = async {
-                match session.is_over_quota() {
-                    true => self.execute::<AuthDisableResponse>(&session, clear.clone()).await.map(drop),
-                    false => Ok(()),
-                }
-            };
-            let (_, written) =
-                futures_util::future::join(cleared, self.execute_for(&session, command.clone())).await;
-            match written? {
-                Ok(TxnReply(response)) => {
-                    return Ok(Response::new(RewriteResponse {
-                        txn: response.encode_to_vec().into(),
-                        rewind: None,
-                    }));
-                }
-                Err(EtcdError::NoSpace) if session.is_over_quota() => {}
-                Err(error) => return Err(error.status()),
-            }
-        }
-        Err(EtcdError::NoSpace.status())
+        let response = self.execute_past_quota(&session, txn).await?;
+        Ok(Response::new(RewriteResponse { txn: response.encode_to_vec().into(), rewind: None }))
     }
 }

@@ -122,3 +122,31 @@ async fn only_a_full_keyspace_rejects_writes_until_space_is_freed() {
     fill(&mut kv).await;
     assert_eq!(alarms(&cluster, 0, true).await, [nospace]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_that_is_full_of_history_can_be_compacted_by_an_api_server_and_by_the_command() {
+    let cluster = Cluster::start(1, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
+    let (cli, mut kv) = (cluster.cli(0), cluster.kv(0).await);
+    cli.done(&["keyspace", "create", "tenant"]);
+    let write = |key| {
+        let success = vec![RequestOp { request: Some(Op::RequestPut(put_request(key, "7"))) }];
+        to_tenant(TxnRequest { success, ..TxnRequest::default() })
+    };
+    let until_writable = async || {
+        cluster.run_until(0, &["put", "other", "v", "--keyspace=tenant"], |put| put.is_some());
+    };
+
+    let revision = fill(&mut kv).await;
+    assert_no_space(kv.txn(write("other")).await);
+    assert!(kv.txn(write("compact_rev_key")).await.expect("the compactor passes").into_inner().succeeded);
+    // The keyspace is still full, and the compactor's key is no way to fill it further.
+    assert_no_space(kv.put(to_tenant(put_request("k", vec![b'v'; 100_000]))).await);
+    assert_no_space(kv.txn(write("compact_rev_key")).await);
+    kv.compact(to_tenant(CompactionRequest { revision, physical: false })).await.expect("compacts");
+    until_writable().await;
+
+    let revision = fill(&mut kv).await;
+    cli.refused(&["compact", "--keyspace=tenant"], "--yes");
+    assert_eq!(cli.done(&["compact", "--keyspace=tenant", "--yes"])["compact_revision"], revision);
+    until_writable().await;
+}
