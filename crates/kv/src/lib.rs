@@ -119,6 +119,7 @@ pub mod internal {
     pub use crate::error::texts::etcd_error;
     pub use crate::ownership::{Departure, Loader, Ownership, Stage, is_consistent};
     pub use crate::services::resumable::{KeptKeys, POSITION_REPORT_ID, Resumable};
+    pub use crate::services::rewind_audit::{FinishRewind, RewindAudit};
 
     pub use crate::services::lists::list_padding;
 }

@@ -5,11 +5,13 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use pontoon_kv::internal::{FinishRewind, RewindAudit};
 use tonic::{Code, Status};
 
 use crate::access::callers::Caller;
@@ -59,6 +61,8 @@ pub struct Record {
     pub(crate) response: Option<Bytes>,
     /// The keyspace that an operator accessed; `None` if the record describes a change to the cluster.
     pub(crate) keyspace: Option<String>,
+    /// The text that stands for a request whose message has a tenant's keys.
+    pub(crate) summary: Option<String>,
     /// Whether a `Pending` version of this record (written before the change is executed) may already be
     /// stored.
     pub(crate) is_begun: bool,
@@ -68,7 +72,7 @@ impl From<Audited> for Record {
     fn from(audited: Audited) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        Self { audited, number, response: None, keyspace: None, is_begun: false }
+        Self { audited, number, response: None, keyspace: None, summary: None, is_begun: false }
     }
 }
 
@@ -96,4 +100,22 @@ pub trait Auditor: fmt::Debug + Send + Sync + 'static {
 /// Writes a record's outcome on a separate task, and waits at most `COMPLETION_WAIT_MAX` for the write.
 pub(crate) async fn finish(auditor: &dyn Auditor, record: Record) {
     let _ = tokio::time::timeout(COMPLETION_WAIT_MAX, tokio::spawn(auditor.finish(record))).await;
+}
+
+/// Returns the recorder of the rewinds that `call` writes to `keyspace`. They are changes, although the call is addressed to a
+/// keyspace.
+pub(crate) fn of_rewinds(auditor: Arc<dyn Auditor>, call: Audited, keyspace: String) -> RewindAudit {
+    RewindAudit(Arc::new(move |to_revision| {
+        let target = to_revision.map(|revision| format!(",to_revision:{revision}")).unwrap_or_default();
+        let summary = Some(format!("keyspace:\"{}\"{target}", keyspace.escape_default()));
+        let (auditor, mut record) = (Arc::clone(&auditor), Record { summary, ..Record::from(call.clone()) });
+        Box::pin(async move {
+            auditor.begin(&mut record).await?;
+            let finish: FinishRewind = Box::new(move |error| {
+                error.into_iter().for_each(|status| record.audited.end(status));
+                tokio::spawn(auditor.finish(record));
+            });
+            Ok(finish)
+        })
+    }))
 }

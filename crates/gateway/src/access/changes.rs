@@ -17,6 +17,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, Response};
 use http_body::{Body as _, Frame};
+use pontoon_kv::keyspace::with_name;
 use pontoon_kv::outcome;
 use pontoon_tls::ConnectionInfo;
 use tokio::sync::Semaphore;
@@ -99,6 +100,16 @@ impl Changes {
     pub(crate) fn record_refused_read(&self, head: &Request<()>, status: &Status) {
         if self.policy.audited_caller(head).is_some() && status.code() != Code::Unavailable {
             self.record_rejection(head, &Bytes::new(), status);
+        }
+    }
+
+    /// Lets the service record the rewind that an authorized call writes. The store that executes the call does so.
+    pub(crate) fn record_rewinds(&self, head: &mut Request<()>) {
+        // The service refuses a malformed name.
+        if let Ok(keyspace) = with_name(head.headers(), head.extensions(), str::to_owned) {
+            let audit =
+                audit::of_rewinds(Arc::clone(&self.auditor), self.audited(head, &Bytes::new()), keyspace);
+            head.extensions_mut().insert(audit);
         }
     }
 

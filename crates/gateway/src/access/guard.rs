@@ -37,7 +37,7 @@ use crate::access::grant::Grant;
 use crate::access::hosts::presumes_default;
 use crate::access::policy::{LOGIN, Policy, Refusal, lacks_first_admin};
 use crate::access::private_keyspaces::EnteredByRole;
-use crate::access::rights::{METRICS, MinRole, Owners, Right};
+use crate::access::rights::{METRICS, MinRole, Owners, REWRITE, Right};
 use crate::access::trust::RegistryTrust;
 use crate::access::unnamed;
 use crate::access::without_admin::WithoutAdmin;
@@ -450,6 +450,9 @@ impl Guard {
                 }
                 let caller = admitted?;
                 head.extensions_mut().insert(caller.clone());
+                if let Some(changes) = self.changes.as_ref().filter(|_| head.uri().path() == REWRITE) {
+                    changes.record_rewinds(&mut head);
+                }
                 let restores = is_first && right.owners == Owners::Addressed && caller.has_access_to_all();
                 let is_recorded = restores && policy.registry.borrow().operators.ask_for_login();
                 (Some(caller.clone()), is_recorded.then_some(caller))

@@ -43,6 +43,9 @@ pub(crate) struct Right {
 /// The path of the metrics page. It has an access rule because the metrics reveal the names of keyspaces.
 pub(crate) const METRICS: &str = "/metrics";
 
+/// The call that writes a rewind.
+pub(crate) const REWRITE: &str = "/pontoon.v1.Restore/Rewrite";
+
 const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/etcdserverpb.Cluster/MemberAdd", OperatorWithQuorum, No),
     ("/etcdserverpb.Cluster/MemberPromote", OperatorWithQuorum, No),
@@ -138,7 +141,7 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.Restore/HashCopy", Operator, Addressed),
     ("/pontoon.v1.Restore/Look", Operator, Addressed),
     ("/pontoon.v1.Restore/Open", Operator, Addressed),
-    ("/pontoon.v1.Restore/Rewrite", Operator, Addressed),
+    (REWRITE, Operator, Addressed),
     ("/pontoon.v1.Restore/Scan", Operator, Addressed),
     ("/pontoon.v1.StoreMaintenance/AcquirePermit", OperatorWithQuorum, No),
     ("/pontoon.v1.StoreMaintenance/FinalizeUpgrade", OperatorWithQuorum, No),

@@ -22,6 +22,7 @@ mod read_check;
 mod renewals;
 mod restore;
 pub(crate) mod resumable;
+pub(crate) mod rewind_audit;
 mod session;
 mod snapshot;
 mod streams;

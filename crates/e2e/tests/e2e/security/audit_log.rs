@@ -157,3 +157,21 @@ async fn an_open_keyspace_with_the_name_of_the_audit_log_is_closed() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_rewind_is_recorded_with_its_operator_and_without_its_keys() {
+    let cluster = Cluster::start(2, &[pontoon_harness::KEEP_HISTORY]);
+    let cli = cluster.cli(0);
+    cluster.run_until(0, &["upgrade", "finalize"], |it| it.is_some());
+    cli.done(&["keyspace", "create", "shop", "--replicas=1"]);
+    for value in ["a", "b", "c"] {
+        cli.done(&["put", "secret-key", value, "--keyspace=shop"]);
+    }
+    // One of the stores has no replica, and forwards.
+    for (store, revision) in [(0, 3), (1, 2), (0, 1)] {
+        cluster.cli(store).done(&["keyspace", "rewind", "shop", "--at", &revision.to_string()]);
+        let record = cli.record("Restore/Rewrite", &format!("\"shop\",to_revision:{revision}"), "Ok").await;
+        assert_eq!(record["role"], "admin", "{record}");
+    }
+    assert!(cli.audit().iter().all(|record| !record.to_string().contains("secret-key")));
+}

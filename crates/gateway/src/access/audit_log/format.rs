@@ -109,7 +109,7 @@ pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Ve
     };
     let request = match &record.keyspace {
         Some(keyspace) => Some(format!("keyspace:\"{}\"", bounded(keyspace).escape_default())),
-        None => request_text(&audited.call, &audited.message),
+        None => record.summary.clone().or_else(|| request_text(&audited.call, &audited.message)),
     };
     let response = record.response.as_ref().and_then(|response| response_text(&audited.call, response));
     let [requests, responses] =
