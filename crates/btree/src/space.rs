@@ -14,6 +14,9 @@ use super::page::Totals;
 pub(super) const BALLAST: &str = "BALLAST";
 const BALLAST_BYTES: u64 = 8 << 20;
 
+/// A file system with less free space counts as completely full. XFS and Btrfs refuse writes with about 100 KiB reported free.
+const FULL_FREE_BYTES: u64 = 1 << 20;
+
 /// The store rejects writes when the free disk space is less than this plus the size of four write buffers. The
 /// reserve leaves space for the Raft log and for segment cleaning.
 const RESERVE_BYTES: u64 = 64 << 20;
@@ -55,6 +58,14 @@ pub struct DiskUsage {
     pub read_bytes: u64,
     /// Bytes of pages written since the engine was opened.
     pub written_bytes: u64,
+}
+
+/// Deletes the ballast of the closed database in `dir` if its file system is completely full, so that the store can start.
+pub fn release_ballast_if_full(dir: &Path) {
+    if fs::space(dir).is_ok_and(|disk| disk.free_bytes < FULL_FREE_BYTES) {
+        // Without a ballast, the start reports the full disk.
+        let _ = fs::remove_file(dir.join(BALLAST));
+    }
 }
 
 pub(super) struct FreeSpace {
@@ -109,7 +120,7 @@ impl FreeSpace {
         match (self.level, self.has_ballast) {
             // Delete the ballast file, which reserves disk space, only once the disk is completely full. If it
             // were deleted earlier, a process that is still filling the disk would take its space too.
-            (_, Some(true)) if is_out_of_space || self.free_bytes == 0 => {
+            (_, Some(true)) if is_out_of_space || self.free_bytes < FULL_FREE_BYTES => {
                 self.has_ballast = Some(fs::remove_file(path).is_err());
             }
             (Space::Enough, Some(false)) => {

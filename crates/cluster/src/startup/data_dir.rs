@@ -101,6 +101,8 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
             OpenError::Io { action: "create the data directory's subdirectory", path, source }
         })?;
     }
+    // Opening the log writes to the disk, and comes before the engine watches its space.
+    pontoon_kv::internal::release_ballast_if_full(&dir.join("kv"));
     privacy::narrow(dir);
     let approve = |run| stopped::approve_repair(dir, run);
     let (log, report) = open_approved(&dir.join("log"), log_options(), &[META_GROUP], &approve)?;

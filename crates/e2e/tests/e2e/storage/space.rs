@@ -116,7 +116,7 @@ async fn sizes_match_the_files_and_deleted_data_leaves_the_disk() {
     assert!(on_disk(&cluster, 0) < MIB, "Defragment has not waited: {} bytes", on_disk(&cluster, 0));
 }
 
-/// A tmpfs, unmounted when dropped.
+/// A small file system, unmounted when dropped.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -128,6 +128,16 @@ impl SmallDisk {
             .arg(at)
             .output();
         mount.is_ok_and(|mount| mount.status.success()).then(|| Self(at.to_owned()))
+    }
+
+    /// Mounts an XFS image of the smallest size. Returns `None` without `mkfs.xfs`, or the permission to mount.
+    fn mount_xfs(at: &Path, image: &Path) -> Option<Self> {
+        fs::create_dir_all(at).expect("a directory");
+        File::create(image).and_then(|file| file.set_len(320 * MIB)).expect("an image");
+        let succeeds = |command: &mut Command| command.output().is_ok_and(|it| it.status.success());
+        let is_mounted = succeeds(Command::new("mkfs.xfs").arg(image))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(image).arg(at));
+        is_mounted.then(|| Self(at.to_owned()))
     }
 
     /// Takes all free space but `left` bytes.
@@ -310,4 +320,21 @@ async fn a_repair_that_does_not_fit_waits_for_space_and_says_so() {
     assert!(!cluster.log(0).contains("setting a damaged state aside"));
     disk.free();
     until_repaired(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mkfs.xfs, and root to mount a loop device; `just small-disk` runs it"]
+async fn a_store_starts_on_a_full_xfs_disk() {
+    let mut cluster = Cluster::new(1, &[]);
+    let disk = SmallDisk::mount_xfs(cluster.data_dir(0), &cluster.beside("image")).expect("it is mounted");
+    cluster.restart_all();
+    cluster.put(0, "k", "v").await;
+    retry("the ballast", || async { fs::metadata(disk.0.join("kv/BALLAST")).map_err(|it| it.to_string()) })
+        .await;
+    cluster.kill(0);
+    disk.fill(0);
+    cluster.restart(0);
+    assert_eq!(cluster.range(0, "k", false).await.count, 1);
+    disk.free();
+    cluster.put(0, "after", "v").await;
 }
