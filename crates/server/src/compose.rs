@@ -468,10 +468,17 @@ fn start_runtime(
 }
 
 fn settings(config: &Config, header: &Header, registry: &Registry, tls: &Tls) -> Settings {
+    let given_ms = u64::try_from(config.election_timeout.as_millis()).unwrap_or(u64::MAX);
     let timer_ms = match registry.election_timer_ms {
-        0 => u64::try_from(config.election_timeout.as_millis()).unwrap_or(u64::MAX),
+        0 => given_ms,
         founded_with => founded_with,
     };
+    if timer_ms != given_ms {
+        tracing::warn!(
+            "--election-timeout is {given_ms} ms, but changes no election timer: the cluster was founded with {timer_ms} ms, \
+             which new groups get too; change a group's timer with `pontoon change-election-timer`"
+        );
+    }
     let mut node_config = NodeConfig::new(header.store);
     node_config.election_timer_ms = timer_ms;
     node_config.propose_timeout = Duration::from_secs(5) + 2 * config.election_timeout;
