@@ -129,6 +129,8 @@ fn set_all(entry: &mut Entry, fields: &Map<String, Value>) -> Result<(), String>
                 set_all(entry, inner)?;
             }
             (None, Value::Null) if spelling == "limits" || spelling == "settings" => {}
+            // A shard has its own entry. In a handwritten list this field would ask for shards that are not created.
+            (None, _) if spelling == "shards" && entry.is_output => {}
             (None, _) if STATE_FIELDS.contains(&spelling.as_str()) => {}
             (None, _) => return Err(format!("unknown field {spelling:?}; the fields are {}", Field::all())),
             (_, Value::Null) => {}

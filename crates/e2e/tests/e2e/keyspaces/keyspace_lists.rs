@@ -84,6 +84,14 @@ fn flags_fill_in_a_list_and_json_output_can_be_fed_back(cluster: &Cluster) {
     assert_eq!(counts(cluster, &["create", "--from", &one]), (0, [1, 0, 0]));
     let (_, again) = keyspace(cluster, &["describe", "a"]);
     assert_eq!((&again["limits"], &again["replicas_wanted"]), (limits, &described["replicas_wanted"]));
+
+    assert_eq!(keyspace(cluster, &["create", "a-events", "--shard-of=a"]).0, 0);
+    let all = file(cluster, "shards.json", &format!("{:#}", keyspace(cluster, &["ls"]).1));
+    assert_eq!(
+        names(&keyspace(cluster, &["describe", "--from", &all]).1["keyspaces"]),
+        ["a", "a-events", "default"]
+    );
+    assert_eq!(counts(cluster, &["create", "--from", &all]), (0, [0, 3, 0]));
 }
 
 async fn etcdctl_spellings_and_password_files_work(cluster: &Cluster) {
