@@ -70,6 +70,12 @@ class Release:
         status: Object = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
         until("the pod", lambda: self.rig.api.call("PATCH", f"{self.path}/pods/pontoon-{ordinal}/status", {"status": status}))
 
+    def set_crashing(self, ordinal: int) -> None:
+        container = {"name": "pontoon", "image": "pontoon", "imageID": "", "ready": False, "restartCount": 3}
+        status: Object = {"containerStatuses": [{**container, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}
+        self.set_ready(ordinal, False)
+        self.rig.api.call("PATCH", f"{self.path}/pods/pontoon-{ordinal}/status", {"status": status})
+
     def assert_verifies(self, name: str) -> None:
         directory = self.rig.directory / "verified"
         self.rig.write_secret(self.namespace, name, directory)
@@ -187,6 +193,24 @@ def rollout(rig: Rig) -> None:
     release.assert_verifies("pontoon-admin")
 
 
+def corrected_upgrade(rig: Rig) -> None:
+    """An upgrade replaces crashing pods, although the disruption budget allows no eviction."""
+    controllers = rig.api.component("kube-controller-manager", "--leader-elect=false", "--controllers=statefulset,disruption,serviceaccount")
+    release = Release(rig, "mistyped")
+    release.helm("install", "pontoon", CHART, "--skip-crds", "--set=image.tag=broken,rollout.guardEvictions=false")
+    for ordinal in range(3):
+        release.set_crashing(ordinal)
+    release.helm("upgrade", "pontoon", CHART, "--reuse-values", "--set=image.tag=new")
+    pod = release.start_maintenance()
+    for ordinal in range(3):
+        wanted = ["pontoon:new"] * (ordinal + 1) + ["pontoon:broken"] * (2 - ordinal)
+        until(f"the images {wanted}", lambda wanted=wanted: release.images() == wanted)  # type: ignore[misc]
+        release.set_ready(ordinal, False)
+    pod.kill()
+    controllers.kill()
+    release.uninstall()
+
+
 def evictions(rig: Rig) -> None:
     """Evictions and the rollout wait for the stores' permit, although every pod is ready."""
     release = Release(rig, STORES)
@@ -239,4 +263,4 @@ def evictions(rig: Rig) -> None:
     controllers.kill()
 
 
-ALL = [gitops, store_certificates, rollout, evictions]
+ALL = [gitops, store_certificates, rollout, corrected_upgrade, evictions]

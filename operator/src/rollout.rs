@@ -2,7 +2,8 @@
 //!
 //! The StatefulSet controller cannot do this. With `podManagementPolicy: Parallel`, which the founders need, it deletes the next pod
 //! even if one with a lower ordinal is unready, and it updates the StatefulSets of several zones at the same time. So the chart uses
-//! `OnDelete`. Pods are evicted, not deleted, so that the disruption budget also orders this against a node drain.
+//! `OnDelete`. Running pods are evicted, so that the disruption budget also orders this against a node drain. A pod that is down is
+//! deleted, because the budget refuses every eviction while two pods are unready.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
@@ -22,6 +23,7 @@ enum Step<'a> {
     Done,
     Wait(String),
     Evict(&'a Pod),
+    Delete(&'a Pod),
 }
 
 pub fn is_ready(pod: &Pod) -> bool {
@@ -60,7 +62,7 @@ fn next<'a>(sets: &[StatefulSet], pods: &'a [Pod]) -> Step<'a> {
     let is_update_down = pods.iter().any(|pod| is_down(pod) && !outdated.contains(&pod));
     match (outdated.iter().find(|pod| is_down(pod) && !is_update_down), outdated.last()) {
         (_, None) => Step::Done,
-        (Some(down), _) => Step::Evict(down),
+        (Some(down), _) => Step::Delete(down),
         (None, Some(last)) if unready.is_empty() => Step::Evict(last),
         (None, Some(_)) => Step::Wait(unready.join(", ")),
     }
@@ -95,7 +97,13 @@ impl Stores {
     }
 }
 
-/// Evicts at most one pod. Returns the state of the rollout, for the log. `connector` is `None` under the chart of 0.2.0, which
+/// The precondition fails if the pod has changed, for example because its store has started meanwhile.
+fn if_unchanged(pod: &Pod) -> DeleteParams {
+    DeleteParams::default()
+        .preconditions(Preconditions { uid: pod.uid(), resource_version: pod.resource_version() })
+}
+
+/// Replaces at most one pod. Returns the state of the rollout, for the log. `connector` is `None` under the chart of 0.2.0, which
 /// gives the pod no access to the stores.
 pub async fn step(
     kube: &kube::Client,
@@ -119,15 +127,17 @@ pub async fn step(
     Ok(match next(&sets, &pods) {
         Step::Done => "all pods are up to date".to_owned(),
         Step::Wait(what) => format!("the rollout waits for {what} to be ready"),
+        Step::Delete(pod) => {
+            api.delete(&pod.name_any(), &if_unchanged(pod)).await?;
+            format!("deleted the outdated pod {}, which was down", pod.name_any())
+        }
         Step::Evict(pod) => {
             if let Some(connector) = connector
                 && let Some(refusal) = permits::refusal(connector, pod, false).await?
             {
                 return Ok(format!("the rollout waits: {refusal}"));
             }
-            // The precondition fails if the pod has changed, for example because its store has started meanwhile.
-            let unchanged = Preconditions { uid: pod.uid(), resource_version: pod.resource_version() };
-            let delete_options = Some(DeleteParams::default().preconditions(unchanged));
+            let delete_options = Some(if_unchanged(pod));
             api.evict(&pod.name_any(), &EvictParams { delete_options, ..Default::default() }).await?;
             format!("evicted the outdated pod {}", pod.name_any())
         }
@@ -174,6 +184,7 @@ mod tests {
             Step::Done => "done".into(),
             Step::Wait(what) => format!("wait {what}"),
             Step::Evict(pod) => format!("evict {}", pod.name_any()),
+            Step::Delete(pod) => format!("delete {}", pod.name_any()),
         }
     }
 
@@ -185,7 +196,7 @@ mod tests {
         assert_eq!(step(&[old, old, ("old", "terminating")]), "wait p-2");
         assert_eq!(step(&[old, old]), "wait p-2");
         assert_eq!(step(&[old, old, ("new", "pending")]), "wait p-2");
-        assert_eq!(step(&[("old", "pending"), old, old]), "evict p-0");
+        assert_eq!(step(&[("old", "pending"), old, old]), "delete p-0");
         assert_eq!(step(&[("old", "pending"), old, ("new", "pending")]), "wait p-0, p-2");
         assert_eq!(step(&[old, old, new]), "evict p-1");
         assert_eq!(step(&[new, new, new]), "done");

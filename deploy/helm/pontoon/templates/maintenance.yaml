@@ -19,7 +19,7 @@ rules:
   {{- if include "pontoon.hasRollingUpdates" . }}
   - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ include "pontoon.name" . }}], verbs: [patch] }
   {{- end }}
-  - { apiGroups: [""], resources: [pods], verbs: [get, list] }
+  - { apiGroups: [""], resources: [pods], verbs: [get, list, delete] }
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create] }
   {{- end }}
   {{- if $issues }}

@@ -56,6 +56,10 @@ rules:
   # For operator.routeToReplicas, and for undoing its changes after it is turned off.
   - { apiGroups: [""], resources: [pods], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, {{ if $operator.routeToReplicas }}create, {{ end }}patch, delete] }
+  {{- if $operator.routeToReplicas }}
+  # OpenShift needs this right for endpoints in the pods' network.
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices/restricted], verbs: [create] }
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
