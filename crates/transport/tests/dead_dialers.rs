@@ -61,7 +61,7 @@ async fn greet(
         store: DIALER,
         to_store: 0xb,
         lane: pb::LaneKind::Log.into(),
-        features: pontoon_transport::FEATURE_VERSION_0_3,
+        features: common::PREVIOUS_RELEASE,
         incarnation: 1,
         ..pb::Hello::default()
     };

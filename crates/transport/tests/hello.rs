@@ -29,7 +29,7 @@ pub(crate) fn hello(from: u64, to: u64) -> pb::Hello {
         to_store: to,
         name: "by hand".to_owned(),
         lane: pb::LaneKind::Log.into(),
-        features: pontoon_transport::FEATURE_VERSION_0_3,
+        features: common::PREVIOUS_RELEASE,
         incarnation: 1,
         ..pb::Hello::default()
     }

@@ -9,7 +9,7 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::message::Message;
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
-use pontoon_transport::{Direction, FEATURE_CREDITS, FEATURE_VERSION_0_3, Lane, ProposalOutcome};
+use pontoon_transport::{Direction, FEATURE_CREDITS, Lane, ProposalOutcome};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -173,7 +173,7 @@ fn invalid_fragments_close_the_stream(server: Server) {
                 store: 0xa,
                 to_store: 0xb,
                 lane: lane.into(),
-                features: features | FEATURE_VERSION_0_3,
+                features: features | PREVIOUS_RELEASE,
                 incarnation: 1,
                 ..pb::Hello::default()
             };

@@ -39,7 +39,7 @@ fn hello(incarnation: u64, lane: pb::LaneKind) -> pb::Hello {
         to_store: 0xb,
         name: "by hand".to_owned(),
         lane: lane.into(),
-        features: pontoon_transport::FEATURE_VERSION_0_3,
+        features: common::PREVIOUS_RELEASE,
         incarnation,
         lineage: Some(pb::Lineage { lineage: 0x100a, start: 4, opened_at: 20, reached: 21, in_doubt: false }),
         ..pb::Hello::default()

@@ -217,7 +217,7 @@ fn every_chunk_is_verified(server: Server) {
         store: 0xa,
         to_store: 0xb,
         lane: pb::LaneKind::Snapshot.into(),
-        features: pontoon_transport::FEATURE_VERSION_0_3,
+        features: common::PREVIOUS_RELEASE,
         ..Default::default()
     };
     let meta = pb::SnapshotMeta {
@@ -376,7 +376,7 @@ fn a_retry_replaces_a_half_open_call(server: Server) {
         store: 0xa,
         to_store: 0xb,
         lane: pb::LaneKind::Snapshot.into(),
-        features: pontoon_transport::FEATURE_VERSION_0_3,
+        features: common::PREVIOUS_RELEASE,
         ..Default::default()
     };
     let meta = pb::SnapshotMeta {

@@ -26,6 +26,9 @@ use tokio::runtime::Runtime;
 
 pub use servers::Server;
 
+/// The feature bits without which a peer is refused as too old.
+pub const PREVIOUS_RELEASE: u64 =
+    pontoon_transport::FEATURE_VERSION_0_3 | pontoon_transport::FEATURE_VERSION_0_4;
 pub const CLUSTER: u64 = 0xc1;
 /// Timeout for all waits. It only ends a test that hangs, so it allows for an overloaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
