@@ -137,7 +137,7 @@ async fn a_message_sent_after_its_credential_ended_is_refused() {
         vec![Held::open(&channels[0], (&anonymous, ""), CREATE, &create("late"), Sent::Headers).await];
     let admin = anonymous.add_admin();
     admin.run(&["keyspace", "create", "--closed", "--replicas=1", "tenant-a"]);
-    admin.run(&["keyspace", "create", "--replicas=1", "tenant-b"]);
+    admin.run(&["keyspace", "create", "--closed=false", "--replicas=1", "tenant-b"]);
     let bob = admin.login(&["operator", "add", "bob", "--role=admin"]);
     let owner = admin.login(&["operator", "add", "tess", "--role=owner", "--owns=tenant-a"]);
     let demoted = admin.login(&["operator", "add", "otto", "--role=operator"]);
