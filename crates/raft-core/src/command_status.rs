@@ -6,10 +6,10 @@
 //! | the leader's core, on a proposal | [`ProposeError::status`](crate::ProposeError::status) |
 //! | a core whose log held the command | [`Dropped`](crate::Dropped) |
 //! | the leader's host, to the forwarding host | [`Verdict::status`](crate::relay::Verdict::status) |
-//! | the caller's host | [`Attempt::heard`](crate::Attempt::heard), [`Attempt::timeout_status`](crate::Attempt::timeout_status) |
+//! | the caller's host | [`Attempt::on_response`](crate::Attempt::on_response), [`Attempt::timeout_status`](crate::Attempt::timeout_status) |
 //!
 //! A command ends with [`Success`](CommandStatus::Success) when an entry with its id is applied; a leader
-//! change alone never ends it. [`Attempt::heard`](crate::Attempt::heard) interprets another host's response
+//! change alone never ends it. [`Attempt::on_response`](crate::Attempt::on_response) interprets another host's response
 //! for a waiting caller. ovsdb reports "lost leadership" for an expired command that was *probably* not
 //! replicated. This crate reports a timeout in that case, because the outcome is unknown, and reports "lost
 //! leadership" only with proof.
