@@ -6,16 +6,14 @@ use http::uri::PathAndQuery;
 use pontoon_harness::{Cli, Cluster, DynamicCodec, Open, PATIENCE, get_request, put_request, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
-use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
-use pontoon_proto::etcdserverpb::{
-    LeaseGrantRequest, StatusRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-};
+use pontoon_proto::etcdserverpb::{LeaseGrantRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
-    AddOperatorRequest, CreateKeyspaceRequest, ListKeyspacesRequest, NewToken, OperatorRole,
-    RetireManyRequest,
+    AddOperatorRequest, CreateKeyspaceRequest, ListKeyspacesRequest, ListStoresRequest, NewToken,
+    OperatorRole, RetireManyRequest,
 };
 use pontoon_proto::v3lockpb::LockRequest;
 use pontoon_proto::v3lockpb::lock_client::LockClient;
@@ -74,10 +72,12 @@ impl Held {
             let codec = DynamicCodec(method.output());
             grpc.client_streaming(request, PathAndQuery::from_static(path), codec).await.map(drop)
         });
-        has_begun.await.expect("the call begins");
-        // Make a round trip on the same connection, to ensure that the store has read the held call's
-        // headers.
-        let _ = MaintenanceClient::new(channel.clone()).status(StatusRequest::default()).await;
+        if has_begun.await.is_err() {
+            panic!("{path} for {keyspace:?} has ended at once: {:?}", response.await);
+        }
+        // Make a round trip on the same connection, to ensure that the store has read the held call's headers. A call to a closed
+        // keyspace would make the store end the connection.
+        let _ = AdminClient::new(channel.clone()).list_stores(ListStoresRequest::default()).await;
         Self { what: format!("{path} after {sent:?}"), messages, unsent, response }
     }
 
