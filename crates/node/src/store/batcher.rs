@@ -1,6 +1,6 @@
 //! Combines the concurrent commands of a busy group into one log entry, so that they share the cost of replication.
 //!
-//! A batch takes the commands that arrive until the runtime has run its other ready tasks. While many commands are in
+//! A group is busy while a handle has a command in flight. A batch takes the commands that arrive until the runtime has run its other ready tasks. While many commands are in
 //! flight, it first waits briefly for them, so that their callers' next commands join it too. It has one request id, and is retried
 //! and deduplicated as a whole.
 
@@ -15,8 +15,6 @@ use tokio::sync::{Notify, oneshot};
 use super::entry::{Items, put_item};
 use super::error::ClusterError;
 
-/// A group is busy while a handle has this many commands in flight. With fewer, a batch costs more than it saves.
-const BUSY_COMMANDS: usize = 4;
 /// The largest command that joins a batch.
 const COMMAND_BYTES_MAX: usize = 8 << 10;
 /// A batch is full at either limit. It stays below the size at which flow control treats an entry as large.
@@ -79,7 +77,7 @@ impl Batcher {
         }
         let (mut waiting, mut propose) = (self.waiting(), None);
         if waiting.back().is_none_or(Batch::is_full) {
-            let is_busy = !waiting.is_empty() || self.in_flight.load(Relaxed) >= BUSY_COMMANDS;
+            let is_busy = !waiting.is_empty() || self.in_flight.load(Relaxed) > 0;
             propose = Some(is_busy.then(proposer)??);
             waiting.push_back(Batch { commands: Vec::with_capacity(ENTRY_BYTES_MAX), callers: Vec::new() });
         }
@@ -177,7 +175,7 @@ mod tests {
         let join =
             |bytes| batcher.join(&vec![7; bytes], b"!", || Some(|open| opened.lock().unwrap().push(open)));
         assert!(join(1).is_none(), "the group is not busy");
-        let _busy = batcher.count(BUSY_COMMANDS);
+        let _busy = batcher.count(1);
         assert!(join(COMMAND_BYTES_MAX + 1).is_none());
         let mut callers: Vec<_> = (0..8).map(|_| join(COMMAND_BYTES_MAX).unwrap()).collect();
 
