@@ -386,6 +386,14 @@ impl Worker {
                 Some((_, remainder)) => remainder.end = remainder.end.max(range.end),
                 None => self.apply_some(group, range),
             },
+            Work::Sync(group, Some(_))
+                if self.groups.get(&group).is_some_and(|it| it.machine.is_sync_premature()) =>
+            {
+                self.with(group, |_, applier| {
+                    (applier.report)(Done::Synced { index: LogIndex::ZERO });
+                    Ok(())
+                });
+            }
             Work::Sync(group, enough) => self.with_snapshot(group, move |_, applier| {
                 applier.sync(enough);
                 Ok(())

@@ -202,6 +202,13 @@ pub trait StateMachine: Send + 'static {
         LogIndex::ZERO
     }
 
+    /// Whether a sync would now write much more than the log that it frees. The node then keeps the log's oldest entries for longer,
+    /// but still syncs when the log has grown by its limits.
+    #[doc(hidden)]
+    fn is_sync_premature(&self) -> bool {
+        false
+    }
+
     /// The node never calls this: every follower applies its entries at once.
     #[doc(hidden)]
     fn demand(&self) -> Option<std::sync::Arc<Demand>> {

@@ -15,6 +15,11 @@ use crate::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink
 /// The capacity that is reserved for each reply of a batch.
 const TYPICAL_REPLY_BYTES: usize = 128;
 
+/// A snapshot that only frees the journal's oldest segments waits until the commands since the last one are this many times as large
+/// as it, or have reached the maximum. Otherwise many busy groups would rewrite their whole states for each few segments.
+const LOG_BYTES_PER_SNAPSHOT_BYTE: usize = 4;
+const UNPAID_BYTES_MAX: usize = 16 << 20;
+
 /// Replicated state that fits in memory, for [`StoreBuilder::manage`](crate::StoreBuilder::manage) and
 /// [`Store::replicate`](crate::Store::replicate). A new group starts from `Default::default()`.
 ///
@@ -173,6 +178,8 @@ pub(super) struct MemoryMachine<S> {
     shared: Arc<SharedState<S>>,
     current: SnapshotFile,
     staged: SnapshotFile,
+    /// The bytes of commands that must still be applied to pay for another snapshot like the last one.
+    unpaid_bytes: usize,
 }
 
 impl<S: MemoryState> MemoryMachine<S> {
@@ -185,7 +192,7 @@ impl<S: MemoryState> MemoryMachine<S> {
         };
         let applied = load().map_err(|source| StoreError::Snapshot { path: current.path(), source })?;
         let shared = Arc::new(SharedState { applied: Mutex::new(applied), unlocked: Notify::new() });
-        Ok(Self { shared, current, staged: SnapshotFile::new(dir, group, "staged") })
+        Ok(Self { shared, current, staged: SnapshotFile::new(dir, group, "staged"), unpaid_bytes: 0 })
     }
 
     pub(super) fn state(&self) -> Arc<SharedState<S>> {
@@ -229,6 +236,7 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
             let start = replies.len();
             if let Some(command) = &entry.command {
                 applied.state.apply_into(command, &mut replies).map_err(failed)?;
+                self.unpaid_bytes = self.unpaid_bytes.saturating_sub(command.len());
             }
             lengths.push(replies.len() - start);
         }
@@ -241,6 +249,10 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
         true
     }
 
+    fn is_sync_premature(&self) -> bool {
+        self.unpaid_bytes > 0
+    }
+
     fn state_hash(&mut self) -> Result<Option<u64>, MachineError> {
         Ok(self.shared.lock().applied.state.state_hash())
     }
@@ -251,6 +263,7 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
             (applied.index, applied.state.snapshot())
         };
         self.current.write(index, &snapshot).map_err(|error| self.current.error("write", error))?;
+        self.unpaid_bytes = snapshot.len().saturating_mul(LOG_BYTES_PER_SNAPSHOT_BYTE).min(UNPAID_BYTES_MAX);
         Ok(index)
     }
 

@@ -272,6 +272,10 @@ impl StateMachine for Deduplicated {
         true
     }
 
+    fn is_sync_premature(&self) -> bool {
+        self.inner.is_sync_premature()
+    }
+
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         self.prepare_sync();
         let synced = self.inner.sync()?;

@@ -64,6 +64,20 @@ fn a_duplicate_is_skipped_after_a_restart_and_a_snapshot() {
 }
 
 #[test]
+fn a_snapshot_is_premature_until_the_commands_outweigh_the_last_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path());
+    apply(&mut machine, &[(7, 1)]);
+    assert!(!machine.is_sync_premature());
+    // The snapshot has one byte, and a command three.
+    machine.sync().unwrap();
+    apply(&mut machine, &[(7, 2)]);
+    assert!(machine.is_sync_premature());
+    apply(&mut machine, &[(7, 3)]);
+    assert!(!machine.is_sync_premature());
+}
+
+#[test]
 fn a_replica_without_a_waiting_caller_keeps_the_reply_for_a_retry() {
     let dir = tempfile::tempdir().unwrap();
     let mut machine = open(dir.path());
