@@ -59,7 +59,7 @@ pub(crate) struct CutOverArgs {
     #[arg(long, conflicts_with = "fence")]
     no_fence: bool,
 
-    /// Do not ask before a cut-over that leaves the etcd unfenced, with --no-fence or --prefix
+    /// Do not ask before a cut-over that leaves the etcd unfenced, with --no-fence or --prefix, or that opens `default` with outdated users
     #[arg(long)]
     yes: bool,
 

@@ -284,6 +284,7 @@ impl<'a> Import<'a> {
             session: self.session,
             attempt: Attempt(copy.attempt()),
             without_users: self.options.without_users,
+            keeps_stale_users: Default::default(),
             etcd,
             copy: copy.retrying_for(Duration::MAX),
             feed,

@@ -1,6 +1,8 @@
 //! Applies the source's changes and leases to the keyspace, from the snapshot until the cut-over.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -45,6 +47,8 @@ pub(super) struct Follower<'a> {
     pub(super) session: &'a Session,
     pub(super) attempt: Attempt,
     pub(super) without_users: bool,
+    /// Whether the caller has accepted that the keyspace's users are not the etcd's current ones.
+    pub(super) keeps_stale_users: AtomicBool,
     pub(super) etcd: Etcd,
     pub(super) copy: KeyspaceCopy,
     pub(super) feed: Feed,
@@ -80,15 +84,19 @@ impl Follower<'_> {
         } else {
             Stale::Users
         };
-        // Other keyspaces are imported again from a new snapshot in this case. The keyspace `default` cannot
-        // be replaced, and would never serve clients if the import failed, so only warn.
-        if self.name == DEFAULT_KEYSPACE {
-            self.session.note(&format!(
-                "warning: {why}; the keyspace keeps those of the snapshot, so correct them with etcdctl"
-            ));
-            return Ok(());
+        if self.name != DEFAULT_KEYSPACE {
+            return Err(why.into());
         }
-        Err(why.into())
+        // Other keyspaces are imported again from a new snapshot, but `default` cannot be replaced.
+        if !self.keeps_stale_users.load(Relaxed) {
+            let risk = format!(
+                "{why}, and `default` would serve with the snapshot's users until you correct them with etcdctl"
+            );
+            self.session.note(&format!("warning: {risk}"));
+            self.session.confirm(&risk)?;
+            self.keeps_stale_users.store(true, Relaxed);
+        }
+        Ok(())
     }
 
     /// Applies changes and new leases until `trigger` completes.

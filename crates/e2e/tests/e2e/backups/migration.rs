@@ -183,6 +183,19 @@ async fn authentication_that_is_enabled_after_the_snapshot_protects_the_keyspace
     assert_eq!(refused.message(), "etcdserver: user name is empty");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn default_is_opened_with_outdated_users_only_with_consent() {
+    let (etcd, _cluster, cli) = pair_with(Cluster::start_open(Open::OwnSecurity, 1, &[])).await;
+    Import::start(&cli, "default", &etcd.endpoint(0), &[]).until_it_says("follows from");
+    super::backup::guard(&etcd, "default").await;
+    let import = ["keyspace", "import", "default", "--etcd-user=root:secret", "--from", &etcd.endpoint(0)];
+    let import = [&import[..], &AT_ONCE].concat();
+    cli.refused(&import, "--yes");
+    assert_ne!(cli.try_run(&["get", "k"]).0, Some(0), "it serves no client");
+    cli.done(&[&import[..], &["--yes"]].concat());
+    assert_eq!(cli.try_run(&["get", "k"]).0, Some(0));
+}
+
 /// Returns the address of a proxy that delays each request to `to`.
 async fn slowed(to: String, delay: Duration) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
