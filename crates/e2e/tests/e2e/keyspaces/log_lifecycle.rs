@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use pontoon_bucket::testing::Fault;
 use pontoon_client::{CallError, Client};
-use pontoon_harness::{Cli, Cluster, Stage, catalogued, metric, retry, shipped};
+use pontoon_harness::{Cli, Cluster, Open, Stage, catalogued, golden_directory, metric, retry, shipped};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{AppendLogRequest, TailLogRequest};
 use serde_json::{Value, json};
@@ -248,4 +248,16 @@ async fn a_new_log_under_a_used_name_fails_the_readers_of_the_former_one() {
     // The log's indexes say nothing about a keyspace's revisions.
     cli.done(&["keyspace", "create", "events"]);
     assert_eq!(cli.done(&["put", "k", "v", "--keyspace", "events"])["revision"], 2);
+}
+
+/// `server/tests/golden/restored-log` is a backup with the log format 3. A restore has made the log lose the entry at index 3.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_golden_backup_of_a_restored_log_keeps_its_lost_indexes() {
+    let (from, cluster) = (golden_directory("restored-log"), Cluster::start_open(Open::Golden, 1, &[]));
+    let (from, cli) = (from.to_str().expect("UTF-8"), cluster.cli(0));
+    cli.done(&["backup", "verify", from]);
+    cli.done(&["restore", from]);
+    assert_eq!(read(&cli, "events", 0), [(2, "kept".to_owned()), (1_000_025_307, "new".to_owned())]);
+    assert_lost(&cli, 4);
+    assert_eq!(cli.done(&["log", "describe", "events"])["limits"]["class"], "gold");
 }
