@@ -3,8 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use pontoon_kv::EtcdError;
+use pontoon_kv::internal::etcd_error;
 use pontoon_proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use serde::Serialize;
+use tonic::Response;
 
 use super::call::KeyspaceClient;
 use super::{KeyspaceArgs, code};
@@ -47,7 +50,12 @@ async fn compact(CompactArgs { revision, yes, target }: CompactArgs, global: &Gl
         format!("the history before revision {revision} is discarded, so only a backup can rewind to it");
     consent::require(yes, &risk, "nothing was compacted")?;
     let request = CompactionRequest { revision, physical: true };
-    caller.write(request, async |mut client, request| client.compact(request).await).await?;
+    let compacted = caller.write(request, async |mut client, request| match client.compact(request).await {
+        // That history is gone already.
+        Err(status) if etcd_error(&status) == Some(EtcdError::Compacted) => Ok(Response::new(())),
+        result => result.map(|response| response.map(drop)),
+    });
+    compacted.await?;
     global
         .output
         .print(&Compacted { compact_revision: revision }, |_| format!("compacted to revision {revision}"))

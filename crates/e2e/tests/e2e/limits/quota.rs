@@ -148,5 +148,6 @@ async fn a_keyspace_that_is_full_of_history_can_be_compacted_by_an_api_server_an
     let revision = fill(&mut kv).await;
     cli.refused(&["compact", "--keyspace=tenant"], "--yes");
     assert_eq!(cli.done(&["compact", "--keyspace=tenant", "--yes"])["compact_revision"], revision);
+    cli.done(&["compact", "--keyspace=tenant", "--yes"]);
     until_writable().await;
 }
