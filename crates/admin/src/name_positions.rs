@@ -56,7 +56,7 @@ impl AdminService {
     }
 
     /// Records the positions behind the host names that a change of a keyspace's aliases leads elsewhere. A new alias may have
-    /// selected `default` so far.
+    /// selected `default` so far. That is only a guess, so a keyspace that is not behind `default` keeps its history.
     pub(crate) async fn release_aliases(
         &self,
         record: &GroupRecord,
@@ -70,8 +70,24 @@ impl AdminService {
             !registry.is_store_host(host)
                 && matches!(hosts::meaning(&registry, host), Some(HostMeaning::Cluster))
         });
+        if !added.is_empty() && self.has_reached(record.group, DEFAULT_GROUP.0).await {
+            added.clear();
+        }
         let default = registry.group(DEFAULT_GROUP).map(|default| (default, added));
         self.release([(record, removed)].into_iter().chain(default).collect()).await
+    }
+
+    /// Returns whether the revision and the term of the keyspace `group` are at least those of `other`.
+    async fn has_reached(&self, group: u64, other: u64) -> bool {
+        let position = async |id| {
+            self.keyspace_position(self.relay.own(api::DescribePositionRequest { id }).await).await
+        };
+        match (position(group).await, position(other).await) {
+            (Ok(own), Ok(other)) => {
+                other.is_current && own.revision >= other.revision && own.term >= other.term
+            }
+            _ => false,
+        }
     }
 
     async fn release(&self, mut keyspaces: Vec<(&GroupRecord, Vec<String>)>) -> Result<(), Status> {
