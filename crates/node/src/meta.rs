@@ -2,6 +2,8 @@
 //!
 //! The registry is the crate `pontoon-registry`. This module adds its state machine.
 
+mod changes;
+mod checkpoint;
 pub(crate) mod machine;
 
 pub use machine::RegistryMachine;
