@@ -107,7 +107,7 @@ impl Raft {
 
     /// Sets a randomized deadline after which an undecided election is retried.
     pub(crate) fn set_candidate_deadline(&mut self) {
-        let timer = self.election_timer_ms;
+        let timer = self.backed_off_timer_ms();
         self.election_deadline = self.now.saturating_add(self.rng.between(timer / 2, timer));
     }
 

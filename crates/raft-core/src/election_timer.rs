@@ -4,13 +4,37 @@
 //! A replica applies a change once it knows that the change is committed. A change may at most double T, so that
 //! followers that still use the old value do not time out between the leader's heartbeats. Only one change may be
 //! pending at a time.
+//!
+//! Under overload, a vote can take longer than T. Each new term then voids the votes of the previous one, and adds to the load. So a
+//! replica backs off: its deadlines double with each further term that commits nothing. Failed pre-votes start no term, so a partition
+//! does not delay the election that follows it.
 
 use crate::config::{ELECTION_TIMER_MS_DEFAULT, ELECTION_TIMER_MS_MAX, ELECTION_TIMER_MS_MIN, PRIORITY_MAX};
 use crate::error::TimerError;
 use crate::raft::{Raft, RoleState};
 use crate::types::{EntryId, LogIndex, Payload};
 
+/// The terms in a row that have no back-off. They allow for split votes and lost messages.
+const PROMPT_TERMS: u8 = 3;
+/// The most doublings of the deadlines. It bounds the wait after the overload has ended.
+const DOUBLINGS_MAX: u8 = 3;
+
 impl Raft {
+    /// Returns the election timeout with its back-off. It delays elections and check-quorum, and no safety rule depends on it.
+    pub(crate) fn backed_off_timer_ms(&self) -> u64 {
+        self.election_timer_ms << self.failed_terms.saturating_sub(PROMPT_TERMS).min(DOUBLINGS_MAX)
+    }
+
+    /// Ends the back-off if the current term has committed an entry.
+    pub(crate) fn end_backoff(&mut self) {
+        if self.failed_terms > 0
+            && self.log.terms.term(self.log.commit()) == Some(self.term())
+            && std::mem::take(&mut self.failed_terms) > PROMPT_TERMS
+        {
+            self.reset_election_deadline();
+        }
+    }
+
     pub(crate) fn propose_election_timer(
         &mut self,
         id: EntryId,
@@ -36,7 +60,7 @@ impl Raft {
     /// into one slot per voter, and each voter picks a random point in its own slot. A low election priority
     /// or a possibly lost log tail adds further delay.
     pub(crate) fn reset_election_deadline(&mut self) {
-        let timer = self.election_timer_ms;
+        let timer = self.backed_off_timer_ms();
         let turn = self.staggered_delay(timer / 2);
         let priority_delay = timer * u64::from(PRIORITY_MAX - self.config.priority.min(PRIORITY_MAX)) / 100;
         // A replica that may have lost its log tail can win only unanimously (`doubt.rs`), so let the others
@@ -90,7 +114,7 @@ impl Raft {
         if self.doubt.is_some() {
             return self.reset_election_deadline();
         }
-        let timer = self.election_timer_ms;
+        let timer = self.backed_off_timer_ms();
         self.election_deadline = self.now.saturating_add(self.rng.between(timer / 10, timer / 2));
     }
 

@@ -412,7 +412,7 @@ impl Raft {
                     .map_or(0, |p| p.doubt.map_or_else(|| leader.heard(p), |doubt| doubt.since))
             }
         });
-        self.now < heard.saturating_add(self.election_timer_ms)
+        self.now < heard.saturating_add(self.backed_off_timer_ms())
     }
 
     /// Sends a heartbeat round, which asserts leadership, carries the commit index and confirms pending reads.

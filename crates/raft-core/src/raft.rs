@@ -64,6 +64,8 @@ pub(crate) struct Raft {
     pub(crate) election_timer_ms: u64,
     /// The time at which the replica campaigns, unless a leader contacts it first.
     pub(crate) election_deadline: u64,
+    /// The number of terms that this replica has entered since it last knew an entry of its current term to be committed.
+    pub(crate) failed_terms: u8,
     /// This group's offset in the staggered order in which voters campaign; see
     /// [`Group::set_election_offset`](crate::Group::set_election_offset).
     pub(crate) election_offset: u64,
@@ -115,6 +117,7 @@ impl Raft {
             now,
             election_timer_ms: 0,
             election_deadline: 0,
+            failed_terms: 0,
             election_offset: 0,
             quiesced: false,
             reads: Vec::new(),
@@ -403,6 +406,7 @@ impl Raft {
         self.hard_state = hard_state;
         self.hard_state_dirty = true;
         if term_changed {
+            self.failed_terms = self.failed_terms.saturating_add(1);
             self.outbox.term_changed(hard_state.term);
         }
     }
@@ -412,6 +416,7 @@ impl Raft {
         if let Some(overwritten) = &mut self.overwritten {
             overwritten.settle(&self.log, &mut self.dropped);
         }
+        self.end_backoff();
         self.refresh_election_timer();
     }
 

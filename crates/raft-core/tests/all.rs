@@ -1,5 +1,6 @@
 //! The core's integration tests. They share one binary, because each additional binary costs compile and link time.
 
+mod backoff;
 mod golden;
 mod hostile;
 mod prerequisites;

@@ -169,7 +169,10 @@ impl FirstElections {
 
     /// Records that a group's election has started.
     pub(crate) fn begun(&mut self, now: u64, core: &Group<GroupLog>, group: GroupId) {
-        self.in_flight.push((group, now + ELECTION_DEADLINE_TIMERS * core.election_timer_ms()));
+        // A replica that backs off gets the time for which it would wait itself.
+        let patience = core.next_deadline().map_or(0, |at| at.saturating_sub(now));
+        let timer = core.election_timer_ms().max(patience);
+        self.in_flight.push((group, now + ELECTION_DEADLINE_TIMERS * timer));
     }
 
     /// Requeues groups that cannot hold an election now.
