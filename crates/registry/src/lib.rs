@@ -9,6 +9,7 @@ mod backup_keys;
 mod batch;
 mod commands;
 mod control;
+mod copysets;
 mod credential_changes;
 mod credentials;
 mod former_names;

@@ -4,7 +4,7 @@
 //! Groups are planned in the order of their [`MovePriority`]. For each group, in this order:
 //! - A replica on a departing store is removed once the remaining stores have enough voters. If the store was kicked and is down, and
 //!   no store can replace the replica, it goes at once, unless it is the last voter.
-//! - A group with too few replicas gets one in its least used zone, on the store with the fewest replicas.
+//! - A group with too few replicas gets one in its least used zone, on a store with few replicas (`copysets.rs`).
 //! - A group with too many voters loses one.
 //! - A replica moves off a lost or draining store, or into a better zone (`planner/moves.rs`). The new replica joins first,
 //!   and names the voter that it replaces. The group's leader swaps the two in one joint configuration (`mover.rs`).
@@ -20,17 +20,20 @@
 //! The meta group has a replica on every store, and up to [`VOTERS_MAX`](super::VOTERS_MAX) of them vote (`planner/voters.rs`). A
 //! departing store loses that replica last, because it learns the other steps through it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::commands::meta_command::{Change, DeleteGroup, ForgetStore, MoveReplica, Step};
+use super::copysets::{Copysets, stores_of};
 use super::move_record::MovePriority;
-use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState, StoreState};
+use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState, StoreRecord, StoreState};
 
 mod moves;
 mod voters;
 
 /// The most new replicas that catch up concurrently, over all groups. Most are small and cost little but latency; a store sends
 /// only two large snapshots at a time. Only repairs count against a repair, so it never waits for a drain of large keyspaces.
+/// Repairs get this many for each store that is gone, because the stores have different peers.
 const MOVES_MAX: usize = 16;
 /// The most registry changes in one placement plan, which the meta group commits as one batch.
 const STEPS_MAX: usize = 64;
@@ -89,6 +92,8 @@ struct Planner<'a> {
     /// The stores that accept new replicas, each with the replica count that it will have after the planned
     /// changes.
     load: BTreeMap<u64, usize>,
+    /// The copysets, including those of the planned changes.
+    copysets: Copysets,
     /// The number of new replicas that are catching up with their leaders, across all groups.
     moves: usize,
     /// The number of those that repair their groups.
@@ -108,7 +113,9 @@ impl<'a> Planner<'a> {
         let load = takes.map(|s| (s.store, 0)).collect();
         let permitted = registry.permits().map(|(store, _)| store).collect();
         let (moves, repairs, busy, steps) = (0, 0, false, Vec::new());
-        let mut planner = Self { registry, observed, lost, permitted, load, moves, repairs, busy, steps };
+        let copysets = Copysets::of(registry);
+        let mut planner =
+            Self { registry, observed, lost, permitted, load, copysets, moves, repairs, busy, steps };
         for (first, alike) in registry.groups.sorts() {
             for replica in
                 first.replicas.iter().filter(|r| is(r, &[ReplicaState::Voter, ReplicaState::Joining]))
@@ -149,7 +156,13 @@ impl<'a> Planner<'a> {
     }
 
     fn has_slot(&self, priority: MovePriority) -> bool {
-        (if priority == MovePriority::Repair { self.repairs } else { self.moves }) < MOVES_MAX
+        if priority != MovePriority::Repair {
+            return self.moves < MOVES_MAX;
+        }
+        let is_gone = |store: &&StoreRecord| {
+            self.lost.contains(&store.store) || (store.goes() && !self.observed.alive.contains(&store.store))
+        };
+        self.repairs < MOVES_MAX * self.registry.stores.values().filter(is_gone).count().max(1)
     }
 
     fn take_slots(&mut self, priority: MovePriority, count: usize) {
@@ -190,6 +203,9 @@ impl<'a> Planner<'a> {
     fn relocate(&mut self, group: &GroupRecord, from: u64, to: u64, priority: MovePriority) {
         *self.load.entry(to).or_default() += 1;
         self.take_slots(priority, 1);
+        if !group.is_cluster_wide() {
+            self.copysets.add([stores_of(group, from), vec![to]].concat(), 1);
+        }
         self.step(group, to, group.next_number, Step::Place);
         if let Some(Change::MoveReplica(step)) = self.steps.last_mut() {
             (step.replaces, step.priority) = (from, priority as i32);
@@ -251,16 +267,19 @@ impl<'a> Planner<'a> {
     fn groups(&mut self) {
         let sorts = self.registry.groups.sorts();
         let mut sorts = Vec::from_iter(sorts.map(|(first, alike)| (self.priority(first), alike)));
-        sorts.sort_by_key(|(priority, _)| *priority);
-        for (priority, alike) in sorts {
-            for group in alike.each() {
-                let planned = self.steps.len();
-                self.group(group, priority);
-                // If the planner has no change for this group, it has none for any other group with the same
-                // replica placement.
-                if self.steps.len() == planned || planned >= STEPS_MAX {
-                    break;
-                }
+        sorts.sort_by_key(|(priority, alike)| (*priority, Reverse(alike.count())));
+        for sorts in sorts.chunk_by(|a, b| a.0 == b.0) {
+            // The classes take turns, so that the moves have different leaders and targets.
+            let mut turns = Vec::from_iter(sorts.iter().map(|(priority, alike)| (*priority, alike.each())));
+            while !turns.is_empty() {
+                turns.retain_mut(|(priority, groups)| {
+                    let planned = self.steps.len();
+                    let Some(group) = groups.next() else { return false };
+                    self.group(group, *priority);
+                    // If the planner has no change for this group, it has none for any other group with the same
+                    // replica placement.
+                    self.steps.len() > planned && planned < STEPS_MAX
+                });
             }
         }
     }

@@ -202,7 +202,12 @@ impl Registry {
             ));
         }
         let wished = if create.replicas == 0 { create.wished as usize } else { create.replicas as usize };
-        let stores = self.least_loaded(if wished == 0 { all } else { wished });
+        let count = if wished == 0 { all } else { wished };
+        let stores = if self.version() >= ClusterVersion::V0_5 {
+            self.choose_founders(count, &[])
+        } else {
+            self.least_loaded(count)
+        };
         if stores.is_empty() {
             return MetaReply::refused(
                 "no store accepts new replicas: all are joining or leaving; try again later",

@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::super::copysets::stores_of;
 use super::super::move_record::MovePriority;
 use super::super::records::{GroupRecord, ReplicaState};
 use super::{MOVES_MAX, Planner};
@@ -54,9 +55,22 @@ impl Planner<'_> {
 
     /// Picks the store for a new replica. `from` is the store whose replica it replaces, or 0 for an additional replica.
     pub(super) fn best_target(&self, group: &GroupRecord, from: u64) -> Option<u64> {
-        self.targets(group).min_by_key(|to| {
-            (self.crowding(group, *to, from), !self.hosts_leader_zone(group, *to, from), self.load[to], *to)
-        })
+        let emptiest = self.targets(group).min_by_key(|to| (self.rank(group, from, *to), self.load[to]))?;
+        let (rank, lowest) = (self.rank(group, from, emptiest), self.load[&emptiest]);
+        let mut others = stores_of(group, from);
+        others.retain(|store| self.takes(*store) && !self.lost.contains(store));
+        let size = self.registry.target_voters(group);
+        self.targets(group)
+            .filter(|to| {
+                self.rank(group, from, *to) == rank && self.load[to] <= lowest + self.move_slack(lowest)
+            })
+            .min_by_key(|to| (self.copysets.new_peers(size, *to, &others), self.load[to], *to))
+    }
+
+    /// Returns the imbalance that a move may cause or leave, if that saves a pair of peers. It is twice that of a new group, so that
+    /// creations cause no moves to new peers.
+    fn move_slack(&self, load: usize) -> usize {
+        2 * self.copysets.slack(load)
     }
 
     /// Ranks the placement that results from moving the group's replica from `from` to `to`: first by the
@@ -157,14 +171,43 @@ impl Planner<'_> {
             return None;
         }
         let load = |store: &u64| self.load.get(store).copied().unwrap_or(0);
-        let candidates = self.registry.groups.sorts().flat_map(|(first, alike)| {
+        let total: usize = self.load.values().sum();
+        let sorts = self.registry.groups.sorts();
+        let sorts = sorts.filter(|(first, _)| first.voters().any(|voter| load(&voter.store) >= threshold));
+        let candidates = sorts.flat_map(|(first, alike)| {
             self.sources(first, to).filter(|from| load(from) >= threshold).filter_map(move |from| {
+                let cost = self.copyset_cost(first, alike.count(), from, to, load(&from) - threshold)?;
                 let may_move =
                     |it: &&GroupRecord| !fixed.contains(&it.group) && !it.would_undo_request(from, to);
-                Some((alike.each().find(may_move)?.group, from))
+                // A store that gives replicas below the mean would have to get others back.
+                let is_below_mean = load(&from) * self.load.len() <= total;
+                let group = alike.each().find(may_move)?.group;
+                Some((is_below_mean, cost, Reverse(load(&from)), group, Reverse(from)))
             })
         });
-        candidates.min_by_key(|(group, from)| (Reverse(load(from)), *group, Reverse(*from)))
+        candidates.min().map(|(.., group, Reverse(from))| (group, from))
+    }
+
+    /// Ranks a move for balance by its effect on the copysets; lower is better. `alike` counts the groups of the same placement: moving
+    /// from a small set may end that set. Returns `None` if the move adds peers for an `excess` of replicas that is not worth it.
+    fn copyset_cost(
+        &self,
+        group: &GroupRecord,
+        alike: usize,
+        from: u64,
+        to: u64,
+        excess: usize,
+    ) -> Option<(usize, bool, usize)> {
+        if !self.copysets.allow_slack() {
+            return Some((0, false, 0));
+        }
+        let (others, size) = (stores_of(group, from), self.registry.target_voters(group));
+        let new_peers = self.copysets.new_peers(size, to, &others);
+        if self.copysets.lacks_peers(size, to) {
+            return Some((usize::from(new_peers == 0), false, alike));
+        }
+        let is_worth_it = new_peers == 0 || excess >= self.move_slack(self.load[&to]);
+        is_worth_it.then(|| (new_peers, !self.copysets.has_set(to, &others), alike))
     }
 }
 

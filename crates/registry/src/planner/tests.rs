@@ -2,9 +2,10 @@ use std::collections::BTreeSet;
 
 use super::super::commands::meta_command::{CreateGroup, PromoteStore, RemoveStore, RetireGroup};
 use super::super::commands::{MetaCommand, MetaReply};
-use super::super::records::{GroupKind, Retirement, StoreRecord, VOTERS_MAX};
+use super::super::records::{GroupKind, Retirement, VOTERS_MAX};
 use super::*;
 
+mod copysets;
 mod moves;
 mod zones;
 

@@ -7,9 +7,12 @@ use super::*;
 
 impl World {
     fn finalized(stores: u64) -> Self {
-        let mut world = Self::new(stores);
-        assert!(world.registry.apply(&ControlCommand::finalize().to_bytes()).is_done());
-        world
+        Self::new(stores).finalize()
+    }
+
+    pub(super) fn finalize(mut self) -> Self {
+        assert!(self.registry.apply(&ControlCommand::finalize().to_bytes()).is_done());
+        self
     }
 
     fn create_many(&mut self, count: usize, wished: u32) -> Vec<u64> {

@@ -8,7 +8,7 @@ use super::*;
 
 impl World {
     /// Creates a cluster with one store per letter of `zones`. The letter is that store's zone.
-    fn in_zones(zones: &str) -> Self {
+    pub(super) fn in_zones(zones: &str) -> Self {
         let mut world = Self::new(zones.len() as u64);
         for (store, zone) in (1..).zip(zones.chars()) {
             world.report(store, |site| site.zone = zone.to_string());
@@ -17,7 +17,7 @@ impl World {
         world
     }
 
-    fn report(&mut self, store: u64, change: impl FnOnce(&mut Site)) {
+    pub(super) fn report(&mut self, store: u64, change: impl FnOnce(&mut Site)) {
         let mut site = self.registry.sites.stores.get(&store).cloned().unwrap_or_default();
         change(&mut site);
         assert!(self.change(Change::ReportSite(ReportSite { store, site })).is_done());
@@ -31,7 +31,7 @@ impl World {
         self.change(placed.unwrap_or(create))
     }
 
-    fn place_many(&mut self, count: usize, wished: u32) -> Vec<u64> {
+    pub(super) fn place_many(&mut self, count: usize, wished: u32) -> Vec<u64> {
         let first = self.registry.next_group;
         let replies: Vec<_> =
             (first..).take(count).map(|n| self.try_place(&format!("g{n}"), wished)).collect();
@@ -47,13 +47,13 @@ impl World {
         assert!(self.change(Change::DrainStore(DrainStore { store, undo })).is_done());
     }
 
-    fn lose(&mut self, store: u64) {
+    pub(super) fn lose(&mut self, store: u64) {
         self.alive.remove(&store);
         self.lost.insert(store);
     }
 
     /// The zones of a group's live voters, sorted.
-    fn zones(&self, group: u64) -> String {
+    pub(super) fn zones(&self, group: u64) -> String {
         let live = self.on(group).into_iter().filter(|store| self.alive.contains(store));
         let mut zones: Vec<_> = live.map(|store| self.registry.sites.zone(store)).collect();
         zones.sort_unstable();
@@ -66,7 +66,7 @@ impl World {
 
     /// Runs the planner until it has no more steps, and checks that no step costs a group a zone or its
     /// quorum. Returns the number of new replicas.
-    fn settle_safely(&mut self) -> usize {
+    pub(super) fn settle_safely(&mut self) -> usize {
         let mut placed = 0;
         for _ in 0..20_000 {
             let mut steps = self.plan();
