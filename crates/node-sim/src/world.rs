@@ -113,6 +113,12 @@ impl World {
         *lock(&self.counts).entry(kind).or_default() += 1;
     }
 
+    /// Records a measurement, which the report lists among the counts of events.
+    pub fn record(&self, name: &'static str, value: u64) {
+        tracing::info!(target: "sim", "{name}: {value}");
+        *lock(&self.counts).entry(name).or_default() += value;
+    }
+
     /// Fails the run, unless it has failed already.
     pub fn violate(&self, property: &'static str, detail: String) {
         self.violation.get_or_init(|| Violation { property, detail, at: self.now() });

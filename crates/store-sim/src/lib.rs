@@ -38,6 +38,8 @@
 //!
 //! [`Scenario::QuorumLoss`] recovers keyspaces that have lost their quorum; `quorum_loss.rs` lists its properties.
 //!
+//! [`Scenario::Scale`] takes a store and then a zone from a large cluster; see `scale.rs`.
+//!
 //! [`Scenario::Switchover`] and [`Scenario::Moves`] pass a keyspace between clusters, with the real admin API. One cluster at a time
 //! acknowledges its writes, no revision is used twice, and the last owner has every acknowledged write. Only an operator who
 //! uses force may lose the former owner's last writes.
@@ -84,6 +86,7 @@ mod procedures;
 mod process;
 mod profile;
 mod quorum_loss;
+mod scale;
 mod simulation;
 mod site;
 mod startup;

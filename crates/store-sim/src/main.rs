@@ -17,6 +17,12 @@ struct Arguments {
     /// The phases of each run.
     #[arg(long, value_enum, default_value_t)]
     scenario: Scenario,
+    /// The number of stores in the scenario scale.
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(12..=90))]
+    stores: u64,
+    /// The number of keyspaces in the scenario scale.
+    #[arg(long, default_value_t = 300)]
+    keyspaces: usize,
     /// Make a store discard its whole engine when it finds one damaged page, to test the availability check.
     #[arg(long)]
     discard_engines: bool,
@@ -39,6 +45,8 @@ fn main() -> ExitCode {
         sweep,
         duration,
         scenario,
+        stores,
+        keyspaces,
         discard_engines,
         trust_readiness,
         ignore_callers,
@@ -49,6 +57,7 @@ fn main() -> ExitCode {
         let simulation = Simulation::new(seed).seconds(duration).trace(sweep.trace);
         let simulation = simulation
             .scenario(scenario)
+            .size(stores, keyspaces)
             .discard_engines(discard_engines)
             .trust_readiness(trust_readiness)
             .ignore_callers(ignore_callers)

@@ -40,6 +40,8 @@ pub enum Scenario {
     Switchover,
     /// Random faults while a keyspace moves between two clusters, by commands that are killed and that overlap.
     Moves,
+    /// Only the loss of a store and of a zone, among many stores with idle keyspaces.
+    Scale,
     /// Only tenants that ask for more than the stores can serve, and keep retrying.
     Overload,
     /// Only routine events and single failures among seven stores, whose clients must hardly notice them.
@@ -67,6 +69,7 @@ pub(crate) struct Profile {
     pub(crate) rebuild_after: Duration,
     pub(crate) backup_interval: Duration,
     pub(crate) backup_keep: Duration,
+    pub(crate) has_backup: bool,
     pub(crate) has_bucket_outages: bool,
     /// Whether the files of one store are damaged while the other faults go on.
     pub(crate) has_damage: bool,
@@ -102,6 +105,7 @@ impl Profile {
             rebuild_after: Duration::from_secs(one_of(rng, [3, 15])),
             backup_interval: Duration::from_millis(one_of(rng, [200, 1_000, 3_000])),
             backup_keep: Duration::from_secs(one_of(rng, [8, 7 * 24 * 3600])),
+            has_backup: scenario != Scenario::Scale,
             has_bucket_outages: rng.chance(700),
             has_damage: rng.chance(400),
             has_zones: rng.chance(600) || scenario == Scenario::Procedures,
@@ -134,7 +138,7 @@ impl Profile {
             (profile.founders, profile.dormant_above, profile.has_damage) =
                 (one_of(rng, [1, 3]), usize::MAX, false);
         }
-        if matches!(scenario, Scenario::Overload | Scenario::Steadiness) {
+        if matches!(scenario, Scenario::Overload | Scenario::Steadiness | Scenario::Scale) {
             // The server's limits on a quiet machine, so that only the scenario slows the stores.
             let RuntimeProfile { node, log, transport, .. } = &mut profile.runtime;
             *node = NodeConfig {
@@ -151,6 +155,11 @@ impl Profile {
             profile.rebuild_after = Duration::from_secs(3600);
             let requests_max = one_of(rng, [400, 50_000]);
             profile.gateway = Some(gateway::Settings { requests_max, has_fair_queue: true, forwards: false });
+        }
+        if scenario == Scenario::Scale {
+            (profile.runtime.sync_ms_max, profile.runtime.latency_ms_max) = (3, 1);
+            (profile.has_zones, profile.has_admin_api, profile.gateway) = (true, true, None);
+            (profile.rebuild_after, profile.limits) = (Duration::from_secs(15), Limits::default());
         }
         if scenario == Scenario::Steadiness {
             (profile.founders, profile.limits, profile.backup_interval) =

@@ -25,7 +25,7 @@ use crate::outcome::Failure;
 use crate::profile::Scenario;
 use crate::quorum_loss;
 use crate::site::Site;
-use crate::{damage, growth, mutation, nemesis, overload, ownership, permits, procedures, steadiness};
+use crate::{damage, growth, mutation, nemesis, overload, ownership, permits, procedures, scale, steadiness};
 
 /// The number of procedures, or of rounds of damage, in a scenario that has nothing else.
 const ROUNDS: usize = 3;
@@ -38,6 +38,8 @@ pub struct Simulation {
     seconds: u64,
     trace: bool,
     scenario: Scenario,
+    stores: u64,
+    keyspaces: usize,
     discards_engines: bool,
     trusts_readiness: bool,
     ignores_callers: bool,
@@ -53,6 +55,8 @@ impl Simulation {
             seconds: 30,
             trace: false,
             scenario: Scenario::All,
+            stores: 15,
+            keyspaces: 300,
             discards_engines: false,
             trusts_readiness: false,
             ignores_callers: false,
@@ -69,6 +73,11 @@ impl Simulation {
     /// Selects the phases of the run. In a scenario without random faults, the clients first run undisturbed.
     pub fn scenario(self, scenario: Scenario) -> Self {
         Self { scenario, ..self }
+    }
+
+    /// Sets the size of the cluster in [`Scenario::Scale`]. The default is 15 stores and 300 keyspaces.
+    pub fn size(self, stores: u64, keyspaces: usize) -> Self {
+        Self { stores, keyspaces, ..self }
     }
 
     /// Makes a store discard its whole engine when it finds one damaged page. The availability check must find that
@@ -118,13 +127,16 @@ impl Simulation {
             seconds,
             trace,
             scenario,
+            stores,
+            keyspaces,
             discards_engines,
             trusts_readiness,
             ignores_callers,
             forces_secretly,
             skips_fair_queue,
         } = self;
-        let mut site = Site::new(seed, scenario);
+        let founders = (scenario == Scenario::Scale).then_some(stores);
+        let mut site = Site::new(seed, scenario, founders);
         let profile = Arc::get_mut(&mut site.profile).expect("no other cluster exists yet");
         profile.discovers_peers = !ignores_callers;
         if let Some(gateway) = &mut profile.gateway {
@@ -151,8 +163,10 @@ impl Simulation {
             let outcome = supervise(&*cluster, stores, RECOVERY_TIMEOUT, phases).await;
             let scenario = scenario.to_possible_value().expect("no scenario is hidden");
             let replay = format!(
-                "cargo run -p pontoon-store-sim -- --scenario {}{}{}{}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
+                "cargo run -p pontoon-store-sim -- --scenario {}{}{}{}{}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
                 scenario.get_name(),
+                founders
+                    .map_or(String::new(), |stores| format!(" --stores {stores} --keyspaces {keyspaces}")),
                 if discards_engines { " --discard-engines" } else { "" },
                 if trusts_readiness { " --trust-readiness" } else { "" },
                 if ignores_callers { " --ignore-callers" } else { "" },
@@ -174,6 +188,10 @@ async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Resu
     cluster.stores().into_iter().for_each(|store| cluster.start(store));
     let (stop, duration) = (CancellationToken::new(), Duration::from_secs(seconds));
     let mut operator = Operator::new(Arc::clone(&cluster), stop.clone());
+    if scenario == Scenario::Scale {
+        stop.cancel();
+        return scale::check(&cluster, &mut operator, settings.keyspaces).await;
+    }
     if scenario == Scenario::All {
         run_faults(&cluster, &mut operator, &stop, duration).await?;
     } else {
@@ -209,7 +227,9 @@ async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Resu
         Scenario::Steadiness => steadiness::check(&cluster, &mut operator).await?,
         Scenario::Wipes => growth::check_wipes(&cluster, &mut operator).await?,
         Scenario::MissedChanges => growth::check_missed_changes(&cluster, &mut operator).await?,
-        Scenario::Switchover | Scenario::Moves => unreachable!("these scenarios have their own phases"),
+        Scenario::Switchover | Scenario::Moves | Scenario::Scale => {
+            unreachable!("these scenarios have their own phases")
+        }
     }
     Ok(())
 }

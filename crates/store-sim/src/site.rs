@@ -50,9 +50,11 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    pub(crate) fn new(seed: u64, scenario: Scenario) -> Self {
+    /// Creates a run's first cluster. Without `founders`, the seed chooses their number.
+    pub(crate) fn new(seed: u64, scenario: Scenario, founders: Option<u64>) -> Self {
         let mut rng = Rng::new(seed);
-        let profile = Profile::new(&mut rng, scenario);
+        let mut profile = Profile::new(&mut rng, scenario);
+        profile.founders = founders.unwrap_or(profile.founders);
         let world = Arc::new(World::new(rng));
         let (network, objects) = (
             Network::new(Arc::clone(&world), profile.runtime.latency_ms_max),

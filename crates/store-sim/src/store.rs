@@ -59,7 +59,7 @@ impl Services {
             keys: KeyPolicy { allows_unencrypted: true, abandoned: None },
             keep: site.profile.backup_keep,
         };
-        if site.cluster == CLUSTER_ID {
+        if site.cluster == CLUSTER_ID && site.profile.has_backup {
             runtime.background(archivist.run_every(site.profile.backup_interval));
         }
         let schemes = Schemes { clients_encrypted: false, peers_encrypted: false };

@@ -85,6 +85,13 @@ fn a_running_cluster_recovers_the_keyspaces_that_have_lost_their_quorum() {
     assert!(lossy > 0, "no seed covers lost writes");
 }
 
+#[test]
+fn several_survivors_share_the_work_of_a_lost_store_and_a_zone_is_rebuilt() {
+    let report =
+        Simulation::new(1).scenario(Scenario::Scale).run().unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.events["zone: replicas lost"] >= 300, "{report:?}");
+}
+
 /// Checks that a hand-over passes and is deterministic, and that the checks notice an operator who adds `--force`.
 fn check_ownership(scenario: Scenario, event: &str) {
     let simulation = |seed| Simulation::new(seed).seconds(15).scenario(scenario);
