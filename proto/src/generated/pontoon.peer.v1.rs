@@ -502,6 +502,26 @@ pub struct LaneFrame {
     /// Only stores of 0.3 send this, and later ones ignore it.
     #[prost(uint32, optional, tag = "21")]
     pub client_connections: ::core::option::Option<u32>,
+    /// The dialer's replicas that cannot serve. Each replaces the previous one. Sent with the round-trip times, since 0.5.
+    #[prost(message, optional, tag = "22")]
+    pub outages: ::core::option::Option<Outages>,
+}
+/// The facts from which other stores tell whether a store's replicas can serve. They are hints for routing, and the lists may be
+/// truncated.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Outages {
+    /// The stores that do not respond to this one. Its replicas whose quorums need them cannot serve, and need not be listed.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub unreached_stores: ::prost::alloc::vec::Vec<u64>,
+    /// The groups whose replicas lack entries that were committed a while ago.
+    #[prost(uint64, repeated, tag = "2")]
+    pub behind_groups: ::prost::alloc::vec::Vec<u64>,
+    /// The groups whose replicas have looked for a leader for a while.
+    #[prost(uint64, repeated, tag = "3")]
+    pub leaderless_groups: ::prost::alloc::vec::Vec<u64>,
+    /// The groups whose state machines have failed.
+    #[prost(uint64, repeated, tag = "4")]
+    pub failed_groups: ::prost::alloc::vec::Vec<u64>,
 }
 /// A replica's description of its origin. Replicas with different initial voters ignore each other's Raft messages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1912,6 +1912,20 @@ pub struct ListKeyspacesResponse {
     /// All keyspaces, sorted by name.
     #[prost(message, repeated, tag = "1")]
     pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+    /// The replicas of these keyspaces that cannot serve, although this store reaches their stores. They have no leader, or are far
+    /// behind. Since 0.5.0.
+    #[prost(message, repeated, tag = "2")]
+    pub unserving: ::prost::alloc::vec::Vec<UnservingReplica>,
+}
+/// A replica to which no calls should be sent.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnservingReplica {
+    /// The keyspace's id.
+    #[prost(uint64, tag = "1")]
+    pub keyspace: u64,
+    /// The replica's store.
+    #[prost(fixed64, tag = "2")]
+    pub store: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeKeyspaceRequest {
