@@ -354,7 +354,8 @@ impl Admin for AdminService {
         request: Request<api::ListKeyspacesRequest>,
     ) -> Result<Response<api::ListKeyspacesResponse>, Status> {
         let keyspaces = self.groups_of(request.extensions(), GroupKind::Kv).await;
-        Ok(Response::new(api::ListKeyspacesResponse { keyspaces: self.keyspaces(&keyspaces).await }))
+        let (unserving, keyspaces) = (self.unserving(&keyspaces), self.keyspaces(&keyspaces).await);
+        Ok(Response::new(api::ListKeyspacesResponse { keyspaces, unserving }))
     }
 
     async fn describe_keyspace(

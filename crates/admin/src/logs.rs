@@ -22,7 +22,7 @@ use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord};
 use pontoon_proto::metadata::{LAST_ENTRY_ID, SINCE};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_client::AdminClient;
-use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
+use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, StoreId};
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
@@ -165,6 +165,12 @@ enum LogLocation {
     Elsewhere(pontoon_gateway::StoreChannel),
 }
 
+/// The replicas for a call to a log: the local one, or those on other stores in the order in which to try them.
+enum LogRoute {
+    Here(Arc<LogState>),
+    Elsewhere(Vec<StoreId>),
+}
+
 /// Converts the description of a log's group.
 pub(super) fn log(group: api::Keyspace) -> api::Log {
     let api::Keyspace { name, id, replicas_wanted, replicas, leader, term, settings, .. } = group;
@@ -172,8 +178,8 @@ pub(super) fn log(group: api::Keyspace) -> api::Log {
 }
 
 impl AdminService {
-    /// Resolves the named log to its local replica or to a store that hosts it. In the second case, marks the request as
-    /// forwarded.
+    /// Resolves the named log to its local replica, or to other stores if that cannot serve. In the second case, marks the request
+    /// as forwarded.
     async fn locate_log<T>(&self, name: &str, request: &mut Request<T>) -> Result<LogLocation, Status> {
         let known = {
             let registry = self.registry();
@@ -187,12 +193,24 @@ impl AdminService {
             // date and look again.
             None => self.group_of(request.extensions(), GroupKind::Log, name).await?,
         };
-        if let Some(log) = self.directory.log(record.id()) {
-            return Ok(LogLocation::Here(log));
-        }
-        match self.forward_to_voter(&record, request).await {
-            Ok(channel) => Ok(LogLocation::Elsewhere(channel)),
+        match self.route_to_log(&record, request) {
+            Ok(LogRoute::Here(log)) => Ok(LogLocation::Here(log)),
+            Ok(LogRoute::Elsewhere(stores)) => {
+                self.relay.pass_on(request).await;
+                Ok(LogLocation::Elsewhere(self.relay.log_channel(&self.dialer, &self.node, name, stores)))
+            }
             Err(refusal) => self.opened_log(record.id()).await.map(LogLocation::Here).ok_or(refusal),
+        }
+    }
+
+    fn route_to_log<T>(&self, record: &GroupRecord, request: &Request<T>) -> Result<LogRoute, Status> {
+        let others = || self.reached_voters(record, request).map(LogRoute::Elsewhere);
+        match self.directory.log(record.id()) {
+            Some(log) if self.is_outdone(record, self.node.store()) => {
+                Ok(others().unwrap_or(LogRoute::Here(log)))
+            }
+            Some(log) => Ok(LogRoute::Here(log)),
+            None => others(),
         }
     }
 

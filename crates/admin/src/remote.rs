@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pontoon_cluster::answers;
 use pontoon_gateway::{Relay, StoreChannel};
-use pontoon_node::internal::store_health;
+use pontoon_node::internal::{Candidate, is_alert, ranked_stores, replica_health};
 use pontoon_node::meta::GroupRecord;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
@@ -47,17 +47,35 @@ impl AdminService {
         self.node.transport().links().iter().filter(|link| answers(link)).map(|link| link.store.0).collect()
     }
 
-    /// Returns the first of the healthiest `stores`.
-    pub(crate) fn healthiest(&self, stores: impl Iterator<Item = StoreId>) -> Option<StoreId> {
-        stores.min_by_key(|store| {
-            let health = store_health(&self.node, *store);
-            (!health.is_responsive(), !self.node.transport().is_linked(*store), health.has_hanging_disk())
-        })
+    /// Returns the other stores with a voter of the group, best first.
+    pub(crate) fn ranked_voters(&self, record: &GroupRecord) -> Vec<Candidate> {
+        // All of this store's calls to one group go to the same store, and different groups to different ones.
+        ranked_stores(&self.node, &self.registry(), record, record.group ^ self.header.store.0, false)
     }
 
     /// Returns a channel to another store's admin API.
     pub(crate) fn channel_to(&self, store: u64) -> Result<StoreChannel, Status> {
         self.relay.channel(&self.dialer, StoreId(store))
+    }
+
+    /// Returns the other stores with a voter of the group to which `request` can be forwarded, best first. There is at least one.
+    pub(crate) fn reached_voters<T>(
+        &self,
+        record: &GroupRecord,
+        request: &Request<T>,
+    ) -> Result<Vec<StoreId>, Status> {
+        let name = &record.name;
+        if Relay::hops(request) > 0 {
+            return Err(Status::unavailable(format!("the replicas of {name:?} are moving; try again")));
+        }
+        let stores = self.ranked_voters(record).into_iter().map(|it| it.store);
+        let stores: Vec<_> = stores.filter(|store| self.node.transport().is_linked(*store)).collect();
+        if stores.is_empty() {
+            return Err(Status::unavailable(format!(
+                "this store does not serve {name:?}, and reaches no store that does; see `pontoon explain {name}`"
+            )));
+        }
+        Ok(stores)
     }
 
     /// Returns a channel to another store that has a voter of the group, and marks `request` as forwarded.
@@ -66,20 +84,33 @@ impl AdminService {
         record: &GroupRecord,
         request: &mut Request<T>,
     ) -> Result<StoreChannel, Status> {
-        let name = &record.name;
-        if Relay::hops(request) > 0 {
-            return Err(Status::unavailable(format!("the replicas of {name:?} are moving; try again")));
-        }
-        let is_other = |store: &StoreId| *store != self.node.store();
-        let voter = self.healthiest(record.voters().map(|voter| StoreId(voter.store)).filter(is_other));
-        let voter = voter.filter(|store| self.node.transport().is_linked(*store)).ok_or_else(|| {
-            Status::unavailable(format!(
-                "this store does not serve {name:?}, and reaches no store that does; see `pontoon explain {name}`"
-            ))
-        })?;
-        let channel = self.channel_to(voter.0)?;
+        let channel = self.channel_to(self.reached_voters(record, request)?[0].0)?;
         self.relay.pass_on(request).await;
         Ok(channel)
+    }
+
+    /// Returns whether the replica of the group on `store`, which may be this one, should leave its calls to another one.
+    pub(crate) fn is_outdone(&self, record: &GroupRecord, store: StoreId) -> bool {
+        let own = self.node.store();
+        if store == own && !is_alert(&self.node) {
+            return false;
+        }
+        let health = replica_health(&self.node, record, store);
+        let mut voters =
+            record.voters().map(|voter| replica_health(&self.node, record, StoreId(voter.store)));
+        (store != own || !health.can_serve()) && voters.any(|other| health.is_worse_than(&other))
+    }
+
+    /// Returns the voters of these groups that cannot serve, although their stores respond.
+    pub(crate) fn unserving(&self, records: &[GroupRecord]) -> Vec<api::UnservingReplica> {
+        let mut unserving = Vec::new();
+        for (record, voter) in records.iter().flat_map(|record| record.voters().map(move |it| (record, it))) {
+            let health = replica_health(&self.node, record, StoreId(voter.store));
+            if health.store.is_responsive() && !health.can_serve() {
+                unserving.push(api::UnservingReplica { keyspace: record.group, store: voter.store });
+            }
+        }
+        unserving
     }
 
     /// Returns a client for the store that leads `group`, or for a store that knows the leader, and marks `request` as

@@ -1,8 +1,9 @@
 //! Forwards requests that this store cannot serve to a store that can, without decoding them.
 //!
 //! Every store accepts every call. A store without a replica of the keyspace acts as an HTTP/2 proxy, so streams, trailers
-//! and statuses pass through unchanged. Long-lived calls outlive the replica that serves them (`forward/resume.rs`), and
-//! unary calls leave a store that fails (`forward/unary.rs`).
+//! and statuses pass through unchanged. So does a store whose replica [cannot serve](pontoon_node::internal::ReplicaHealth) while
+//! another is better off. Long-lived calls outlive the replica that serves them (`forward/resume.rs`), and unary calls leave a
+//! replica that fails (`forward/unary.rs`).
 //!
 //! A starting store completes the startup handshake with its peers before it opens its replicas. Requests wait for that.
 //!
@@ -13,7 +14,6 @@ pub(crate) mod channels;
 pub(crate) mod leases;
 mod list;
 pub(crate) mod lookup;
-mod ranking;
 pub(crate) mod relay;
 mod request;
 mod response;
@@ -23,6 +23,8 @@ mod unary;
 mod upstream;
 
 use std::convert::Infallible;
+use std::ops::ControlFlow;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -34,7 +36,7 @@ use pontoon_cluster::{KeyspaceDirectory, dormant};
 use pontoon_http2::internal::EncodedHead;
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, with_name};
 use pontoon_kv::{FastPathResponse, outcome};
-use pontoon_node::internal::store_health;
+use pontoon_node::internal::{Candidate, Condition, is_alert, ranked_stores, replica_health};
 use pontoon_node::meta::Registry;
 use pontoon_node::{Need, Node};
 use pontoon_platform::task::in_order;
@@ -46,20 +48,20 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt as _};
 
-use self::ranking::Candidate;
 use self::request::ForwardedRequest;
-use self::upstream::{Call, Upstream};
+use self::upstream::{Call, Dispatcher, Upstream};
 use crate::access::callers::hops;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::{Account, Pools, Tenant};
 use crate::forward::channels::Channels;
 use crate::forward::lookup::KeyspaceLookup;
 use crate::listener::stage::{Stages, StartupStage};
+use crate::protocol::methods;
 use crate::tenancy::distributed_limits::{DemandPoller, DistributedLimiter};
 use crate::tenancy::rate_limits::Meter;
 
 /// The maximum number of times that a request is forwarded: once to a store that has the keyspace, and once
-/// more if that store has just lost its replica. (Older versions that forward calls to the leader add one
+/// more if that store has just lost its replica, or its replica cannot serve. A detour also takes two. (Older versions that forward calls to the leader add one
 /// hop.) Further hops could only follow stale placement information.
 pub(crate) const HOPS_MAX: u8 = 2;
 
@@ -73,7 +75,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while the store is still opening its replicas.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Routes requests, and forwards those whose keyspace has no replica on this store.
+/// The services whose calls any replica can serve. The others report on the replica that the client has dialled, or change it.
+const MOVABLE_SERVICES: [&str; 6] = [
+    "/etcdserverpb.KV/",
+    "/etcdserverpb.Watch/",
+    "/etcdserverpb.Lease/",
+    "/etcdserverpb.Auth/",
+    "/v3lockpb.",
+    "/v3electionpb.",
+];
+
+/// Routes requests, and forwards those whose keyspace has no replica on this store that can serve.
 #[derive(Clone, Debug)]
 pub(crate) struct Forwarder(Arc<Shared>);
 
@@ -84,12 +96,10 @@ struct Shared {
     registry: watch::Receiver<Arc<Registry>>,
     stages: Stages,
     lookups: KeyspaceLookup,
-    channels: Channels,
+    dispatcher: Dispatcher,
     limiter: DistributedLimiter,
     pools: Arc<Pools>,
     receiving: ReceivingLayer,
-    /// Makes the forwarded long-lived calls check the health of their stores.
-    health_changed: watch::Sender<()>,
 }
 
 impl Forwarder {
@@ -104,29 +114,23 @@ impl Forwarder {
     ) -> Self {
         let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let limiter = DistributedLimiter::default();
-        let health_changed = watch::Sender::new(());
+        let dispatcher = Dispatcher { node: node.clone(), channels, pools: Arc::clone(&pools) };
         Self(Arc::new(Shared {
             node,
             directory,
             registry,
             stages,
             lookups,
-            channels,
+            dispatcher,
             limiter,
             pools,
             receiving,
-            health_changed,
         }))
     }
 
     /// Returns the stores that serve forwarded calls now.
     pub(crate) fn upstreams(&self) -> Vec<StoreId> {
-        self.0.channels.with_forwarded_calls()
-    }
-
-    /// Moves long-lived calls away from stores that are worse than others.
-    pub(crate) fn check_upstreams(&self) {
-        self.0.health_changed.send_replace(());
+        self.0.dispatcher.channels.with_forwarded_calls()
     }
 
     /// Runs distributed rate limiting for this store's keyspaces until the future is dropped.
@@ -135,8 +139,8 @@ impl Forwarder {
         let poller = DemandPoller {
             own: shared.node.store(),
             registry: shared.registry.clone(),
-            channels: shared.channels.clone(),
-            relay: shared.channels.clone().into(),
+            channels: shared.dispatcher.channels.clone(),
+            relay: shared.dispatcher.channels.clone().into(),
         };
         shared.limiter.clone().run(poller)
     }
@@ -208,7 +212,41 @@ impl Forwarder {
     ) -> Result<FastPathResponse, Status> {
         let call =
             Call { head: request, own_headers, timeout, request: ForwardedRequest::of_message(message) };
-        upstream.send(&self.0, &call, encoded, None).await
+        upstream.send(&self.0.dispatcher, &call, encoded, None).await
+    }
+
+    /// Runs a unary call at the local replica. Returns the stores to try instead if that replica cannot serve it, and the call is
+    /// a read or was not executed. `message` is the call's message.
+    pub(crate) async fn serve_or_leave(
+        &self,
+        request: &Request<()>,
+        message: &Bytes,
+        served: Pin<&mut impl Future<Output = Result<FastPathResponse, Status>>>,
+    ) -> ControlFlow<Upstream, Result<FastPathResponse, Status>> {
+        let is_read = || unary::is_read(request.uri().path(), || message.clone());
+        let upstream = || match self.0.route(request, || self.0.connection()) {
+            Route::Remote(upstream) if methods::is_unary(request.uri().path()) => Some(upstream),
+            _ => None,
+        };
+        // A call at a store without any sign of trouble needs no timer.
+        let result = if is_alert(&self.0.node) {
+            tokio::select! {
+                biased;
+                result = served => result,
+                upstream = Box::pin(unary::until_some(|| upstream().filter(|_| is_read()))) => {
+                    return ControlFlow::Break(upstream);
+                }
+            }
+        } else {
+            served.await
+        };
+        let error = match &result {
+            Ok(FastPathResponse::Message(_)) => None,
+            Ok(FastPathResponse::Response(response)) => unary::transient_error(response),
+            Err(status) => unary::is_transient(status).then(|| status.clone()),
+        };
+        let may_repeat = error.is_some_and(|error| unary::is_not_executed(&error) || is_read());
+        may_repeat.then(upstream).flatten().map_or(ControlFlow::Continue(result), ControlFlow::Break)
     }
 
     /// Returns a service that routes its requests, and serves those for local replicas by `inner`.
@@ -254,6 +292,14 @@ fn not_open(name: &str) -> Status {
     ))
 }
 
+/// Returns whether a request may go to another replica although this store has one.
+fn is_movable<B>(request: &Request<B>) -> bool {
+    let path = request.uri().path();
+    // The store that resumes a call must know which replica serves it.
+    let hops_max = if resume::Kind::at(path).is_some() { 1 } else { HOPS_MAX };
+    hops(request.headers()) < hops_max && MOVABLE_SERVICES.iter().any(|prefix| path.starts_with(prefix))
+}
+
 impl Shared {
     /// Returns the ordinal of the running request's connection.
     fn connection(&self) -> u64 {
@@ -279,16 +325,20 @@ impl Shared {
             if is_hidden {
                 return unknown(name);
             }
+            let upstream = |stores| Route::Remote(Upstream { name: name.to_owned(), stores });
             if let Some(keyspace) = self.directory.find(name) {
-                return Route::Local(Some(FoundKeyspace(keyspace)));
+                let is_movable = is_alert(&self.node) && is_movable(request);
+                let better =
+                    is_movable.then(|| self.better_than_local(request, name, connection())).flatten();
+                return better.map_or(Route::Local(Some(FoundKeyspace(keyspace))), upstream);
             }
-            let Some(stores) = self.directory.elsewhere(name) else {
+            if self.directory.elsewhere(name).is_none() {
                 return unknown(name);
-            };
+            }
             if hops(request.headers()) >= HOPS_MAX {
                 return Route::NotOpen(name.to_owned());
             }
-            Route::Remote(Upstream { name: name.to_owned(), stores: self.ranked(&stores, connection()) })
+            upstream(self.ranked(request, name, connection()).iter().map(|it| it.store).collect())
         });
         // Route a request with a malformed keyspace name locally: the service rejects it.
         route.unwrap_or(Route::Local(None))
@@ -373,15 +423,26 @@ impl Shared {
         tokio::time::timeout(OPEN_TIMEOUT, settled).await.unwrap_or_else(|_| Route::Refused(not_open(name)))
     }
 
-    fn ranked(&self, stores: &[StoreId], connection: u64) -> Vec<StoreId> {
-        let registry = Arc::clone(&self.registry.borrow());
-        let candidate = |&store: &StoreId| Candidate {
-            store,
-            health: store_health(&self.node, store),
-            is_leaving: registry.stores.get(&store.0).is_none_or(|record| record.goes()),
-            distance: self.node.transport().distance(store).unwrap_or_default(),
-        };
-        ranking::ranked(&stores.iter().map(candidate).collect::<Vec<_>>(), connection)
+    /// Returns the other stores for a request to the keyspace `name`, best first.
+    fn ranked<B>(&self, request: &Request<B>, name: &str, connection: u64) -> Vec<Candidate> {
+        let (registry, may_detour) = (Arc::clone(&self.registry.borrow()), hops(request.headers()) == 0);
+        let ranked = |group| ranked_stores(&self.node, &registry, group, connection, may_detour);
+        registry.group_named(name).map(ranked).unwrap_or_default()
+    }
+
+    /// Returns the other stores for a request, if the local replica cannot serve and the first of them is better off.
+    fn better_than_local<B>(
+        &self,
+        request: &Request<B>,
+        name: &str,
+        connection: u64,
+    ) -> Option<Vec<StoreId>> {
+        let own = replica_health(&self.node, self.registry.borrow().group_named(name)?, self.node.store());
+        if own.condition == Condition::Serving || !self.dispatcher.channels.has_tunnels() {
+            return None;
+        }
+        let others = self.ranked(request, name, connection);
+        own.is_worse_than(&others.first()?.health).then(|| others.iter().map(|it| it.store).collect())
     }
 
     /// Serves a request on this store, within the limits of its keyspace.

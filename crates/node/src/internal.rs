@@ -1,13 +1,18 @@
 //! Items for Pontoon's own crates. They are not offered to users, and may change in any release.
 
 use pontoon_raft_core::types::StoreId;
+use tokio::sync::watch;
 
+use crate::meta::GroupRecord;
 use crate::node::Node;
 
 pub use pontoon_transport::internal::Contact;
 
 pub use crate::elections::placement::{place_leaders, reported_leads, why_it_leads};
 pub use crate::peers::health::{StoreHealth, test_disk};
+pub use crate::peers::outages::report_outages;
+pub use crate::peers::ranking::{Candidate, ranked_stores};
+pub use crate::peers::replicas::{Condition, ReplicaHealth};
 pub use crate::store::sample_query;
 pub use crate::unknown_command::UnknownCommand;
 
@@ -29,4 +34,23 @@ pub mod recovery {
 #[must_use]
 pub fn store_health(node: &Node, store: StoreId) -> StoreHealth {
     node.health_of(store)
+}
+
+/// Returns the current health of the replica of `group` on `store`, which may be the node's own.
+#[must_use]
+pub fn replica_health(node: &Node, group: &GroupRecord, store: StoreId) -> ReplicaHealth {
+    node.replica_health(group, store)
+}
+
+/// Returns whether one of the node's replicas may be, or may soon be, worse off than another of its group. It costs one atomic
+/// load, so the request path asks this before it compares replicas.
+#[must_use]
+pub fn is_alert(node: &Node) -> bool {
+    node.alerts().is_raised()
+}
+
+/// Subscribes to changes of the health of replicas, on any store.
+#[must_use]
+pub fn health_changes(node: &Node) -> watch::Receiver<()> {
+    node.alerts().changes.subscribe()
 }

@@ -23,6 +23,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, StoreId};
 use pontoon_raft_core::{GroupMap, ServerChangeDone};
 use pontoon_storage::LogStore;
 use pontoon_transport::Transport;
+use pontoon_transport::internal as links;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinHandle;
@@ -37,13 +38,15 @@ use crate::error::{ProposeError, ProposeIfError, ReadError, ReplicaProblem, Stop
 use crate::failure::{Failures, FailuresForbidden, Injection};
 use crate::flow::{Flow, FlowView};
 use crate::lineage::Lineages;
-use crate::meta::{ClusterVersion, META_GROUP, Registry};
+use crate::meta::{ClusterVersion, GroupRecord, META_GROUP, Registry};
 use crate::monitoring::activity::Activity;
 use crate::monitoring::latency::{NodeTimes, Timed};
 use crate::monitoring::rejections::Limiter;
 use crate::peers::callers::Callers;
 use crate::peers::features::{Features, Lacking};
 use crate::peers::health::StoreHealth;
+use crate::peers::replicas::{Condition, ReplicaHealth};
+use crate::peers::suspects::{Alerts, Suspects};
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::failure_monitor::FailureMonitor;
 use crate::requests::budget::Budget;
@@ -95,6 +98,8 @@ struct Inner {
     asked: RequestedGroups,
     dormant: Arc<Dormant>,
     activity: Arc<Activity>,
+    suspects: Arc<Suspects>,
+    alerts: Alerts,
     /// Serializes the opening of groups, so that no group is opened twice.
     opening: Mutex<()>,
     proposals: Arc<Budget>,
@@ -193,6 +198,23 @@ impl Node {
         }
     }
 
+    /// Returns the current health of the replica of `group` on `store`, which may be this one.
+    pub(crate) fn replica_health(&self, group: &GroupRecord, store: StoreId) -> ReplicaHealth {
+        let report = links::outages(self.transport(), store);
+        ReplicaHealth {
+            store: self.health_of(store),
+            condition: Condition::of(group, store, report.as_deref()),
+        }
+    }
+
+    pub(crate) fn suspects(&self) -> &Suspects {
+        &self.inner.suspects
+    }
+
+    pub(crate) fn alerts(&self) -> &Alerts {
+        &self.inner.alerts
+    }
+
     pub(crate) fn lineages(&self) -> &Arc<Lineages> {
         &self.inner.lineages
     }
@@ -249,7 +271,7 @@ impl Node {
         [("waiting commands", commands), ("bytes of waiting commands", bytes), ("waiting reads", reads)]
     }
 
-    fn shared(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+    pub(crate) fn shared(&self, group: GroupId) -> Option<Arc<GroupShared>> {
         self.inner.groups.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }
 

@@ -6,3 +6,7 @@ pub(crate) mod health;
 pub(crate) mod inbound;
 pub(crate) mod link_timers;
 pub(crate) mod origins;
+pub(crate) mod outages;
+pub(crate) mod ranking;
+pub(crate) mod replicas;
+pub(crate) mod suspects;

@@ -16,6 +16,7 @@ pub(crate) mod replica_checks;
 mod round;
 pub(crate) mod routing;
 mod snapshot_reader;
+mod standing;
 mod store_events;
 pub(crate) mod timers;
 
@@ -57,6 +58,7 @@ use crate::monitoring::activity::Activity;
 use crate::monitoring::lags::{self, Lags};
 use crate::monitoring::log_digest::LogDigest;
 use crate::peers::origins::Origin;
+use crate::peers::suspects::Suspects;
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::lost_state::SnapshotPermit;
 use crate::requests::read_leases::Leases;
@@ -318,6 +320,7 @@ pub(crate) struct Observers {
     pub(crate) member_events: broadcast::Sender<(GroupId, ServerChangeDone)>,
     /// Counts leader and membership changes across all groups of the store.
     pub(crate) news: Arc<AtomicU64>,
+    pub(crate) suspects: Arc<Suspects>,
 }
 
 /// Yields to the runtime's other tasks. tokio's `yield_now` would also poll the I/O driver, which costs a system call

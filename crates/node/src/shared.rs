@@ -8,6 +8,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 use tokio::sync::oneshot;
 
 use crate::error::{ProposeError, ReadError, StopReason};
+use crate::peers::suspects::Standing;
 use crate::requests::proposals::Waiters;
 use crate::requests::readers::{ReadResult, Readers};
 
@@ -29,6 +30,7 @@ pub(crate) struct GroupShared {
     /// Whether the state machine can apply small batches on the shard.
     pub(crate) is_non_blocking: bool,
     pub(crate) waiters: Waiters,
+    pub(crate) standing: Standing,
     /// The applied index. The apply worker writes it after the state machine has the entries.
     applied: AtomicU64,
     /// Whether the apply worker reports its progress to the shard. Written by the shard; see `needs_apply_report`.
@@ -65,6 +67,7 @@ impl GroupShared {
             worker,
             is_non_blocking: false,
             waiters: Waiters::default(),
+            standing: Standing::default(),
             applied: AtomicU64::new(applied.0),
             reports_applied: AtomicBool::new(true),
             commit: AtomicU64::new(applied.0),

@@ -1,5 +1,6 @@
 //! Items for Pontoon's own crates. They are not offered to users, and may change in any release.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_raft_core::types::StoreId;
@@ -10,6 +11,7 @@ use crate::status::LinkErrorKind;
 use crate::transport::Transport;
 
 pub use crate::api::FEATURE_RESUMED_CALLS;
+pub use crate::outages::{Outage, Outages};
 pub use crate::release::{check_release, require_release};
 pub use crate::tunnel::dial_tunnel;
 
@@ -66,4 +68,31 @@ pub fn disk_wait(transport: &Transport, store: StoreId) -> Duration {
 pub fn is_unsteady(transport: &Transport, store: StoreId) -> bool {
     let shared = &transport.shared;
     shared.reports.is_unsteady((store != shared.config.store).then_some(store))
+}
+
+/// Sets the report that this store's probes carry. Returns whether it has changed.
+#[must_use]
+pub fn set_outages(transport: &Transport, outages: Outages) -> bool {
+    transport.shared.reports.set_outages(outages)
+}
+
+/// Returns the latest report of `store`, which may be this one, on its replicas.
+#[must_use]
+pub fn outages(transport: &Transport, store: StoreId) -> Option<Arc<Outages>> {
+    let shared = &transport.shared;
+    shared.reports.outages((store != shared.config.store).then_some(store))
+}
+
+/// Returns a counter of the changes of all stores' [`outages`].
+#[must_use]
+pub fn outage_changes(transport: &Transport) -> u64 {
+    transport.shared.reports.outage_changes()
+}
+
+/// Returns whether a probe of `store` is still unanswered after `wait`.
+#[must_use]
+pub fn is_unanswered(transport: &Transport, store: StoreId, wait: Duration) -> bool {
+    transport.shared.peer(store).is_some_and(|peer| {
+        lock(&peer.control.published).unanswered_since.is_some_and(|since| since.elapsed() > wait)
+    })
 }

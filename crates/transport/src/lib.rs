@@ -127,6 +127,7 @@ mod inbound;
 #[doc(hidden)]
 pub mod internal;
 mod link_reports;
+mod outages;
 mod outbound;
 mod release;
 mod send_queue;

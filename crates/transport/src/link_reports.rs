@@ -1,14 +1,17 @@
 //! The recent quality of the links, which stores exchange in their probes. Leaders are placed by it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::StoreId;
 use tokio::time::Instant;
 
-/// A round-trip time is the minimum of this many probes, so that a busy CPU does not look like a long distance.
+use crate::outages::Outages;
+
+/// A round-trip time is the minimum of this many samples, so that a busy CPU does not look like a long distance. Each sample is the
+/// fastest probe of a [`SAMPLE_INTERVAL`].
 const SAMPLES: usize = 4;
 /// A disk or a link is unsteady after this many episodes of trouble within [`WINDOW`]. One restart must not count.
 const EPISODES_MIN: usize = 3;
@@ -20,8 +23,8 @@ const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
 /// A link loses many packets if this many of its last 16 sampled probes were retransmitted. It counts as lossy for [`LOSSY_FOR`].
 const RETRANSMISSIONS_MIN: u32 = 5;
 const LOSSY_FOR: Duration = Duration::from_secs(60);
-/// The shortest interval between two probes that are sampled for loss, so that one busy moment does not count several times.
-const LOSS_SAMPLE_INTERVAL: Duration = Duration::from_millis(1500);
+/// The shortest interval between two samples, so that one busy moment does not count several times.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(1500);
 /// A reported disk wait counts for this long. A disk whose syncs all take seconds reports a short wait whenever one has just begun.
 const DISK_WAIT_MEMORY: Duration = Duration::from_secs(3);
 const DISK_WAITS_MAX: usize = 16;
@@ -36,6 +39,8 @@ pub struct LinkReport {
     pub round_trips: BTreeMap<StoreId, Duration>,
     /// Whether the store's disk, or all of its links, have failed repeatedly in the last minutes. Packet loss counts too.
     pub is_unsteady: bool,
+    /// The store's replicas that cannot serve. A store of release 0.4, or one without a registry, reports none.
+    pub(crate) outages: Option<Arc<Outages>>,
 }
 
 impl LinkReport {
@@ -44,13 +49,15 @@ impl LinkReport {
         frame.measured_stores = self.round_trips.keys().map(|store| store.0).collect();
         frame.round_trips_us = self.round_trips.values().map(micros).collect();
         frame.unsteady = self.is_unsteady;
+        frame.outages = self.outages.as_deref().map(Outages::to_wire);
     }
 
     pub(crate) fn read_from(frame: &pb::LaneFrame) -> Option<Self> {
         frame.ping?;
         let pairs = frame.measured_stores.iter().zip(&frame.round_trips_us).take(STORES_MAX);
         let pairs = pairs.map(|(store, micros)| (StoreId(*store), Duration::from_micros((*micros).into())));
-        Some(Self { round_trips: pairs.collect(), is_unsteady: frame.unsteady })
+        let outages = frame.outages.as_ref().map(|report| Arc::new(Outages::from_wire(report)));
+        Some(Self { round_trips: pairs.collect(), is_unsteady: frame.unsteady, outages })
     }
 }
 
@@ -83,14 +90,16 @@ struct Loss {
 }
 
 impl Loss {
-    fn note(&mut self, is_late: bool, now: Instant) {
-        if self.sampled_at.is_some_and(|at| now < at + LOSS_SAMPLE_INTERVAL) {
-            return;
+    /// Records a probe. Returns whether it begins a new sample.
+    fn note(&mut self, is_late: bool, now: Instant) -> bool {
+        if self.sampled_at.is_some_and(|at| now < at + SAMPLE_INTERVAL) {
+            return false;
         }
         (self.late, self.sampled_at) = ((self.late << 1) | u16::from(is_late), Some(now));
         if self.late.count_ones() >= RETRANSMISSIONS_MIN {
             self.lossy_until = Some(now + LOSSY_FOR);
         }
+        true
     }
 }
 
@@ -135,6 +144,9 @@ impl Link {
 struct State {
     links: BTreeMap<StoreId, Link>,
     disk: Episodes,
+    outages: Option<Arc<Outages>>,
+    /// The number of changes of any store's outages.
+    outage_changes: u64,
 }
 
 impl State {
@@ -165,9 +177,12 @@ impl LinkReports {
         let mut state = self.lock();
         let Link { samples, loss, .. } = state.links.entry(store).or_default();
         let is_late = samples.iter().min().is_some_and(|fastest| round_trip >= *fastest + RETRANSMISSION_MIN);
-        loss.note(is_late, Instant::now());
-        samples.truncate(SAMPLES - 1);
-        samples.push_front(round_trip);
+        if loss.note(is_late, Instant::now()) {
+            samples.truncate(SAMPLES - 1);
+            samples.push_front(round_trip);
+        } else if let Some(sample) = samples.front_mut() {
+            *sample = round_trip.min(*sample);
+        }
     }
 
     /// Records a changed report of `store` on its disk.
@@ -192,7 +207,30 @@ impl LinkReports {
     }
 
     pub(crate) fn received(&self, store: StoreId, report: LinkReport) {
-        self.lock().links.entry(store).or_default().report = report;
+        let state = &mut *self.lock();
+        let known = &mut state.links.entry(store).or_default().report;
+        state.outage_changes += u64::from(known.outages != report.outages);
+        *known = report;
+    }
+
+    /// Replaces this store's outages. Returns whether they have changed.
+    pub(crate) fn set_outages(&self, outages: Outages) -> bool {
+        let mut state = self.lock();
+        let has_changed = state.outages.as_deref() != Some(&outages);
+        if has_changed {
+            (state.outages, state.outage_changes) = (Some(Arc::new(outages)), state.outage_changes + 1);
+        }
+        has_changed
+    }
+
+    /// Returns the outages of `peer`, or of this store for `None`.
+    pub(crate) fn outages(&self, peer: Option<StoreId>) -> Option<Arc<Outages>> {
+        let state = self.lock();
+        peer.map_or(Some(&state.outages), |peer| Some(&state.links.get(&peer)?.report.outages))?.clone()
+    }
+
+    pub(crate) fn outage_changes(&self) -> u64 {
+        self.lock().outage_changes
     }
 
     pub(crate) fn forget(&self, store: StoreId) {
@@ -209,6 +247,7 @@ impl LinkReports {
         LinkReport {
             round_trips: state.links.iter().filter_map(fastest).collect(),
             is_unsteady: state.is_unsteady(None, now),
+            outages: state.outages.clone(),
         }
     }
 
@@ -284,11 +323,12 @@ mod tests {
         assert_eq!([62_000, 63_000].map(|millis| waits.longest(at(millis)).as_millis()), [1400, 0]);
     }
 
-    #[test]
-    fn a_report_has_the_fastest_of_the_last_probes() {
+    #[tokio::test(start_paused = true)]
+    async fn a_report_has_the_fastest_of_the_last_samples() {
         let reports = LinkReports::default();
-        for millis in [1, 90, 20, 300, 40] {
-            reports.measured(PEERS[0], Duration::from_millis(millis));
+        for sample in [&[1][..], &[90, 20], &[300; 10], &[40], &[50]] {
+            sample.iter().for_each(|millis| reports.measured(PEERS[0], Duration::from_millis(*millis)));
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
         let mut frame = pb::LaneFrame { ping: Some(1), ..pb::LaneFrame::default() };
         reports.own().write_to(&mut frame);

@@ -211,8 +211,9 @@ impl AdminService {
 
     /// Returns a store with a voter of the group, preferably one that is reachable.
     fn voter(&self, record: &GroupRecord) -> Result<StoreId, Status> {
-        let stores = record.voters().map(|voter| StoreId(voter.store));
-        let store = self.healthiest(stores);
+        let (own, best) = (self.node.store(), self.ranked_voters(record).first().map(|it| it.store));
+        let votes = record.voters().any(|voter| voter.store == own.0);
+        let store = if votes && !self.is_outdone(record, own) { Some(own) } else { best };
         store.ok_or_else(|| Status::unavailable(format!("{:?} has no voter yet; try again", record.name)))
     }
 

@@ -1,26 +1,26 @@
-//! Continues a `TailLog` stream at another replica, when the log's replica has moved or its store has failed.
+//! Continues a `TailLog` stream at another replica, when its replica has moved or cannot serve, or its store has failed.
 
 use std::error::Error as _;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_gateway::Relay;
-use pontoon_node::internal::store_health;
+use pontoon_node::internal::health_changes;
+use pontoon_platform::task::in_order;
 use pontoon_proto::metadata::FENCED;
 use pontoon_proto::v1::{TailLogRequest, TailLogResponse};
 use pontoon_raft_core::types::{GroupId, StoreId};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status};
 
-use super::Tail;
+use super::{LogRoute, Tail};
 use crate::AdminService;
 
 /// A stream ends if no replica has continued it within this time.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The interval at which an idle forwarded stream checks the health of its store.
-const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns whether another attempt may succeed. A status with a source comes from a broken connection, not from a store.
 fn is_transient(status: &Status) -> bool {
@@ -37,8 +37,9 @@ struct ResumedTail {
     /// The log's id. Its name may be given to another one.
     group: Option<GroupId>,
     pages: Tail,
-    /// The store that serves the current attempt, unless it is this one.
-    upstream: Option<StoreId>,
+    /// The store that serves the current attempt.
+    store: StoreId,
+    health: watch::Receiver<()>,
 }
 
 impl AdminService {
@@ -52,7 +53,8 @@ impl AdminService {
         }
         let (metadata, caller, request) = request.into_parts();
         let (admin, pages) = (self.clone(), stream::empty().boxed());
-        let mut tail = ResumedTail { admin, metadata, caller, request, group: None, pages, upstream: None };
+        let (store, health) = (self.node.store(), health_changes(&self.node));
+        let mut tail = ResumedTail { admin, metadata, caller, request, group: None, pages, store, health };
         let first = tail.attempt().await?;
         tail.group = tail.named_group();
         let rest = stream::try_unfold(tail, ResumedTail::next_page);
@@ -65,30 +67,35 @@ impl ResumedTail {
         self.admin.registry().group_named(&self.request.name).map(|record| record.id())
     }
 
-    /// Returns the store to which an attempt would be forwarded now.
-    fn best_upstream(&self) -> Option<StoreId> {
-        let (admin, registry) = (&self.admin, self.admin.registry());
-        let record = registry.group_named(&self.request.name)?;
-        let others = record.voters().map(|voter| StoreId(voter.store)).filter(|it| *it != admin.node.store());
-        admin.healthiest(others)
-    }
-
     /// Opens the stream at a replica, and returns its first response, which has no entries.
     async fn attempt(&mut self) -> Result<TailLogResponse, Status> {
-        let is_local = self.named_group().is_some_and(|group| self.admin.directory.log(group).is_some());
-        self.upstream = self.best_upstream().filter(|_| !is_local);
-        let request = Request::from_parts(self.metadata.clone(), self.caller.clone(), self.request.clone());
-        self.pages = self.admin.log_tail(request).await?.into_inner();
-        let first = self.pages.next().await.unwrap_or_else(|| Err(ended()))?;
+        let admin = self.admin.clone();
+        let first = loop {
+            let request =
+                Request::from_parts(self.metadata.clone(), self.caller.clone(), self.request.clone());
+            let route =
+                admin.registry().group_named(&self.request.name).map(|it| admin.route_to_log(it, &request));
+            self.store = match route {
+                Some(Ok(LogRoute::Elsewhere(stores))) => stores[0],
+                _ => admin.node.store(),
+            };
+            let opened = async {
+                let mut pages = admin.log_tail(request).await?.into_inner();
+                let first = pages.next().await.unwrap_or_else(|| Err(ended()))?;
+                Ok::<_, Status>((first, pages))
+            };
+            tokio::select! {
+                biased;
+                opened = opened => {
+                    let first;
+                    (first, self.pages) = opened?;
+                    break first;
+                }
+                () = until_outdone(&admin, &self.request.name, self.store, &mut self.health) => {}
+            }
+        };
         self.request.from = Some(first.next);
         Ok(first)
-    }
-
-    fn is_outdone(&self) -> bool {
-        let health = |store| store_health(&self.admin.node, store);
-        self.upstream
-            .zip(self.best_upstream())
-            .is_some_and(|(now, best)| health(now).is_worse_than(&health(best)))
     }
 
     async fn next_page(mut self) -> Result<Option<(TailLogResponse, Self)>, Status> {
@@ -96,10 +103,7 @@ impl ResumedTail {
             let page = tokio::select! {
                 biased;
                 page = self.pages.next() => page.unwrap_or_else(|| Err(ended())),
-                () = sleep(HEALTH_INTERVAL), if self.upstream.is_some() => match self.is_outdone() {
-                    true => Err(ended()),
-                    false => continue,
-                },
+                () = until_outdone(&self.admin, &self.request.name, self.store, &mut self.health) => Err(ended()),
             };
             match page {
                 Ok(page) => {
@@ -127,6 +131,16 @@ impl ResumedTail {
         }
         Err(failure)
     }
+}
+
+/// Completes when the replica of the log `name` on `store` should leave its streams to another one.
+async fn until_outdone(admin: &AdminService, name: &str, store: StoreId, health: &mut watch::Receiver<()>) {
+    while in_order(health.changed()).await.is_ok() {
+        if admin.registry().group_named(name).is_some_and(|record| admin.is_outdone(record, store)) {
+            return;
+        }
+    }
+    std::future::pending::<()>().await;
 }
 
 fn ended() -> Status {

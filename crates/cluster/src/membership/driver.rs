@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_node::Node;
-use pontoon_node::internal::place_leaders;
+use pontoon_node::internal::{place_leaders, report_outages};
 use pontoon_node::meta::{Observed, Registry, plan_rebuilding};
 pub use pontoon_node::mover::is_settled;
 use pontoon_node::mover::{Mover, StepThrottle, is_busy};
@@ -47,8 +47,10 @@ impl Members {
     /// Like [`Self::run`], and also tracks in `downtime` how long other stores have been down. The replicas
     /// of a store that `downtime` declares lost are rebuilt on other stores.
     pub fn run_with(self, downtime: Downtime, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let leaders = place_leaders(self.node.clone(), self.registry.clone()).boxed();
-        futures_util::future::select(self.follow(downtime, stop).boxed(), leaders).map(drop).boxed()
+        let leaders = place_leaders(self.node.clone(), self.registry.clone());
+        let outages = report_outages(self.node.clone(), self.registry.clone());
+        let endless = futures_util::future::join(leaders, outages).boxed();
+        futures_util::future::select(self.follow(downtime, stop).boxed(), endless).map(drop).boxed()
     }
 
     async fn follow(mut self, downtime: Downtime, stop: CancellationToken) {

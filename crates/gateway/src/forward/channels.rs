@@ -4,7 +4,7 @@
 //! its connection. So another connection is opened before the stream limit is near, and the connection window is far larger than the
 //! windows of all stalled streams together (`forward/response.rs` bounds their number).
 //!
-//! The admin API's calls are few, and use tonic's channels.
+//! The calls to logs use that client too. The admin API's other calls are few, and use tonic's channels.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -112,6 +112,14 @@ impl Channels {
         Ok(connections.reserve(|| through_tunnel(transport.tunnel(store))).0)
     }
 
+    pub(crate) fn has_tunnels(&self) -> bool {
+        self.dialer.transport().is_some()
+    }
+
+    pub(crate) fn registry(&self) -> Arc<Registry> {
+        Arc::clone(&self.registry.borrow())
+    }
+
     /// Returns the stores with forwarded calls in flight.
     pub(crate) fn with_forwarded_calls(&self) -> Vec<StoreId> {
         let is_busy = |it: &Connections<_>| it.open.iter().any(|(_, slots)| Arc::strong_count(&slots.0) > 1);
@@ -154,7 +162,7 @@ impl Channels {
         let generation = transport.link_generation(wanted.0);
         if all.get(&wanted).is_none_or(|known| known.generation != generation) {
             // Calls in flight keep their connections. Those to stores that have left are dropped here too.
-            let registry = Arc::clone(&self.registry.borrow());
+            let registry = self.registry();
             all.retain(|key, _| *key != wanted && registry.stores.contains_key(&key.0.0));
         }
         all.entry(wanted).or_insert_with(|| Connections { generation, open: Vec::new() })

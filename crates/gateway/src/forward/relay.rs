@@ -2,17 +2,26 @@
 
 use std::sync::Arc;
 
+use pontoon_kv::FastPathResponse;
 use pontoon_kv::internal::Authorization;
+use pontoon_node::Node;
 use pontoon_node::meta::{OperatorRole, Registry};
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_raft_core::types::StoreId;
 use tokio::sync::watch;
+use tonic::body::Body;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::access::callers::{Caller, hops};
 use crate::access::forwarded_identity::ForwardedIdentity;
+use crate::admission::Account;
 use crate::forward::channels::{Channels, StoreChannel, Traffic};
+use crate::forward::request::ForwardedRequest;
+use crate::forward::tunnel;
+use crate::forward::upstream::{Call, Dispatcher, Upstream};
+use crate::protocol::deadline::TIMEOUT;
+use crate::protocol::methods;
 use crate::tls::StoreDialer;
 
 /// Sends admin API calls to other stores, on behalf of a caller or of this store. Clones share their connections.
@@ -56,6 +65,34 @@ impl Relay {
     /// The dialer has no [tunnels](StoreDialer::through).
     pub fn bulk_channel(&self, dialer: &StoreDialer, store: StoreId) -> Result<StoreChannel, Status> {
         self.0.dialling(dialer).to(store, Traffic::Bulk)
+    }
+
+    /// Returns a channel for a client's call to the log `name`. Like a call to a keyspace, it goes to one of the `stores` after
+    /// another while that is safe, and its response is charged to the running request.
+    #[doc(hidden)]
+    pub fn log_channel(
+        &self,
+        dialer: &StoreDialer,
+        node: &Node,
+        name: &str,
+        stores: Vec<StoreId>,
+    ) -> StoreChannel {
+        let (channels, pools) = (self.0.dialling(dialer), Arc::clone(&Account::current().pools));
+        let dispatcher = Dispatcher { node: node.clone(), channels, pools };
+        let route = Arc::new((dispatcher, Upstream { name: name.to_owned(), stores }));
+        StoreChannel::new(tower::service_fn(move |request: http::Request<Body>| {
+            let (route, (mut head, body)) = (Arc::clone(&route), request.into_parts());
+            let (timeout, path) = (head.headers.remove(TIMEOUT), head.uri.path());
+            let identity = head.extensions.remove().unwrap_or_default();
+            let encoded = tunnel::encode(path, std::mem::take(&mut head.headers), &identity);
+            let request = ForwardedRequest::new(body, methods::is_unary(path));
+            async move {
+                let ((dispatcher, upstream), head) = (&*route, http::Request::from_parts(head, ()));
+                let call = Call { head: &head, own_headers: &[], timeout, request };
+                let response = upstream.try_each(dispatcher, &call, &encoded, None).await;
+                Ok(response.map_or_else(Status::into_http, FastPathResponse::into_http))
+            }
+        }))
     }
 
     /// Returns the number of times that a call was forwarded.

@@ -65,8 +65,8 @@ impl ForwardedRequest {
     }
 
     /// Returns the bytes of a unary request that were read so far.
-    pub(super) fn bytes(&self) -> Vec<u8> {
-        self.lock().chunks.as_deref().unwrap_or_default().concat()
+    pub(super) fn bytes(&self) -> Bytes {
+        self.lock().chunks.as_deref().unwrap_or_default().concat().into()
     }
 }
 
@@ -154,6 +154,6 @@ mod tests {
             assert_eq!(read(request.lend()).await.unwrap(), "request");
             assert!(request.take_back());
         }
-        assert_eq!(request.bytes(), b"request");
+        assert_eq!(request.bytes(), "request");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Many clients never resume a watch or a keep-alive stream, and none repeats a `Lock`. So the store that a client has called makes
 //! one *attempt* after another, at its own replica or at another store. An attempt is replaced when it fails with UNAVAILABLE, as
-//! it does when its replica has moved, and when its store is [worse](pontoon_node::internal::StoreHealth::is_worse_than) than another. The client
+//! it does when its replica has moved, and when its replica is [worse](ReplicaHealth::is_worse_than) than another. The client
 //! gets the error only if no other replica is left, or if two replicas find no leader.
 //!
 //! | file | job |
@@ -36,9 +36,9 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use http::{Extensions, Request, Response};
 use http_body::{Body as _, Frame};
 use pontoon_kv::internal::{KeptKeys, Resumable};
-use pontoon_kv::keyspace::{FoundKeyspace, with_name};
+use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, with_name};
 use pontoon_kv::{FailureCause, Keyspace, outcome};
-use pontoon_node::internal::store_health;
+use pontoon_node::internal::{Condition, ReplicaHealth, health_changes, is_alert};
 use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::internal::FEATURE_RESUMED_CALLS;
@@ -67,6 +67,8 @@ const HELD_BYTES_MAX: usize = 256 << 10;
 const STALL_MEMORY: Duration = Duration::from_secs(30);
 /// A `Lock` or `Campaign` has no response while it waits. An attempt that has lasted this long counts as having been served.
 const SERVED_WAIT_MIN: Duration = Duration::from_secs(1);
+/// The interval at which an attempt that should leave its replica, but cannot yet, tries again.
+const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The services of this store's replicas.
 pub(super) type Local = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
@@ -81,16 +83,20 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    pub(super) fn at(path: &str) -> Option<Self> {
+        match path {
+            "/etcdserverpb.Watch/Watch" => Some(Self::Watch),
+            "/etcdserverpb.Lease/LeaseKeepAlive" => Some(Self::KeepAlive),
+            "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => Some(Self::Wait),
+            "/v3electionpb.Election/Observe" => Some(Self::Observe),
+            _ => None,
+        }
+    }
+
     /// Returns the kind of a call that this store must resume: one that comes from a client. If another store resumes the call,
     /// this adds [`Resumable`] to the request.
     pub(super) fn of<B>(request: &mut Request<B>, shared: &Shared) -> Option<Self> {
-        let kind = match request.uri().path() {
-            "/etcdserverpb.Watch/Watch" => Self::Watch,
-            "/etcdserverpb.Lease/LeaseKeepAlive" => Self::KeepAlive,
-            "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => Self::Wait,
-            "/v3electionpb.Election/Observe" => Self::Observe,
-            _ => return None,
-        };
+        let kind = Self::at(request.uri().path())?;
         metadata::read(request, || do_all_stores_resume(shared));
         (hops(request.headers()) == 0).then_some(kind)
     }
@@ -175,7 +181,7 @@ pub(super) async fn serve(
         target: None,
         failures: Failures::new(),
         stalled_at: None,
-        health: shared.health_changed.subscribe(),
+        health: health_changes(&shared.node),
         responses: Framer::default(),
         replay: None,
         shared,
@@ -196,13 +202,28 @@ pub(super) async fn serve(
 }
 
 impl Call {
-    /// Returns the keyspace's replicas that can serve now, best first.
+    /// Returns the keyspace's replicas that can take an attempt now, best first.
     fn targets(&self) -> Vec<Target> {
-        match self.shared.route(&self.head, || self.account.ordinal()) {
-            Route::Local(Some(FoundKeyspace(keyspace))) => vec![Target::Local(Arc::downgrade(&keyspace))],
-            Route::Remote(upstream) => upstream.stores.into_iter().map(Target::Remote).collect(),
+        let (shared, connection) = (&self.shared, self.account.ordinal());
+        let local = |keyspace| Target::Local(Arc::downgrade(&keyspace));
+        match shared.route(&self.head, || connection) {
+            Route::Local(Some(FoundKeyspace(keyspace))) => {
+                // If the local replica has found no leader, another one may have.
+                let others = self.stalled_at.map(|_| shared.ranked(&self.head, &self.name, connection));
+                let others = others.into_iter().flatten().filter(|it| it.health.can_serve());
+                [local(keyspace)].into_iter().chain(others.map(|it| Target::Remote(it.store))).collect()
+            }
+            Route::Remote(upstream) => {
+                let own = shared.directory.find(&self.name).map(local);
+                upstream.stores.into_iter().map(Target::Remote).chain(own).collect()
+            }
             _ => Vec::new(),
         }
+    }
+
+    fn health_of(&self, target: &Target) -> ReplicaHealth {
+        let store = if let Target::Remote(store) = target { *store } else { self.shared.node.store() };
+        self.shared.dispatcher.health(&self.name, store)
     }
 
     /// Returns the replica for the next attempt of a call that has had none since `interrupted`. Waits while the keyspace's only
@@ -227,29 +248,39 @@ impl Call {
         !is_unsafe && self.requests.can_resume(self.responses.is_within_message())
     }
 
-    /// Completes when the attempt should leave its store for a healthier one.
+    /// Returns `None` if no replica is better off than that of the current attempt. Otherwise returns whether the next attempt
+    /// would go to one that is.
+    fn has_better_target(&self) -> Option<bool> {
+        let is_in_doubt =
+            |target: &&Target| matches!(target, Target::Remote(_)) || is_alert(&self.shared.node);
+        let health = self.health_of(self.target.as_ref().filter(is_in_doubt)?);
+        if health.can_serve() && !health.store.has_hanging_disk() {
+            return None;
+        }
+        let (targets, is_better) = (self.targets(), |it: &Target| health.is_worse_than(&self.health_of(it)));
+        let next = targets.iter().find(|target| self.failures.is_untried(target));
+        targets.iter().any(is_better).then(|| next.is_some_and(is_better))
+    }
+
+    /// Completes when the attempt should leave its replica for a healthier one.
     async fn until_outdone(&mut self) {
-        if let Some(Target::Remote(store)) = self.target {
-            while in_order(self.health.changed()).await.is_ok() {
-                let node = &self.shared.node;
-                let health = store_health(node, store);
-                let is_better = |target: &Target| {
-                    let other = if let Target::Remote(other) = target { *other } else { node.store() };
-                    self.failures.is_untried(target) && health.is_worse_than(&store_health(node, other))
-                };
-                if self.targets().iter().any(is_better) && self.can_resume() {
-                    return;
-                }
+        while in_order(self.health.changed()).await.is_ok() {
+            let Some(is_next) = self.has_better_target() else { continue };
+            if is_next && self.can_resume() {
+                return;
             }
+            self.health.mark_changed();
+            // Boxed, so that an idle stream is small.
+            Box::pin(tokio::time::sleep(LEAVE_RETRY_INTERVAL)).await;
         }
         std::future::pending::<()>().await;
     }
 
-    fn reaches_quorum(&self) -> bool {
-        let registry = Arc::clone(&self.shared.registry.borrow());
-        let Some(group) = self.group.and_then(|group| registry.group(group)) else { return false };
-        let responds = |store: &u64| store_health(&self.shared.node, StoreId(*store)).is_responsive();
-        group.has_quorum(&group.voters().map(|voter| voter.store).filter(responds).collect())
+    /// Ends an attempt that [`Self::until_outdone`] has given up. Its replica has not failed, so the call may return to it.
+    fn leave(&mut self) -> bool {
+        self.requests.end_attempt();
+        self.target = None;
+        self.can_resume()
     }
 
     /// Records the failure of the current attempt. Returns whether another one may succeed.
@@ -272,7 +303,7 @@ impl Call {
                 (&target, FailureCause::of(status)),
                 (Target::Local(_), Some(FailureCause::NoLeader))
             )
-            && self.reaches_quorum();
+            && self.health_of(&target).condition < Condition::CutOff;
         if !(is_stall && awaits_election) {
             self.failures.record(target);
         }
@@ -280,6 +311,8 @@ impl Call {
     }
 
     fn attempt(&mut self, target: Target) -> BoxFuture<'static, Response<Body>> {
+        // The best replica may be one that the call avoids for now.
+        self.health.mark_changed();
         self.replay = self.requests.replay();
         let (body, position) = match &self.replay {
             Some(replay) => (Frames::once(Ok(Frame::data(encode_create(replay.create.clone())))), Some(1)),
@@ -329,7 +362,11 @@ impl Call {
                 },
                 None => {
                     _abandoned = Some(attempt);
-                    outdone()
+                    (failure, interrupted) = (Some(outdone()), Instant::now());
+                    if self.leave() {
+                        continue;
+                    }
+                    break;
                 }
             };
             // A store that is overloaded, or has not opened the keyspace, does not end a call that another one has admitted.
@@ -371,7 +408,7 @@ impl Call {
 
     /// Returns the next frame for the client. `body` is the response of the current attempt.
     async fn next_frame(&mut self, body: &mut Body) -> Option<Result<Frame<Bytes>, Status>> {
-        let mut failure = None;
+        let (mut failure, mut is_outdone) = (None, false);
         loop {
             if let Some(chunk) = self.responses.output.pop_front() {
                 if let Some(status) = failure {
@@ -383,7 +420,11 @@ impl Call {
             if let Some(status) = if is_replayed { Some(refused()) } else { failure.take() } {
                 *body = Body::empty();
                 self.responses.take_held();
-                if !is_replayed && (!is_transient(&status) || !self.fail(&status)) {
+                let goes_on = match std::mem::take(&mut is_outdone) {
+                    true => self.leave(),
+                    false => is_replayed || (is_transient(&status) && self.fail(&status)),
+                };
+                if !goes_on {
                     return Some(trailers(&status));
                 }
                 // Boxed, so that an idle stream is small.
@@ -395,7 +436,10 @@ impl Call {
             let frame = tokio::select! {
                 biased;
                 frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)) => frame?,
-                () = self.until_outdone() => Err(outdone()),
+                () = self.until_outdone() => {
+                    is_outdone = true;
+                    Err(outdone())
+                }
             };
             failure = match frame.map(Frame::into_data) {
                 Ok(Ok(chunk)) => match self.replay.as_mut().map(|replay| replay.push(chunk.clone())) {

@@ -1,33 +1,38 @@
-//! Decides when a forwarded unary call leaves its store, and whether another store may repeat it.
+//! Decides when a unary call leaves its replica, and whether another one may repeat it.
 //!
 //! A read is repeated. A write is repeated only if its store has not received it, or reports that it was not executed. Otherwise it
-//! fails with an unknown outcome: when a probe of its store times out, or soon after that store's disk has begun to hang.
+//! fails with an unknown outcome: when a probe of its store times out, or soon after that store's disk has begun to hang or
+//! the store was cut off from the quorum. A write stays at a replica that is only behind or without a leader, because that replica
+//! will learn its outcome.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::Response;
 use pontoon_kv::outcome;
 use pontoon_node::Node;
-use pontoon_node::internal::{StoreHealth, store_health};
+use pontoon_node::internal::{Condition, ReplicaHealth};
 use pontoon_proto::etcdserverpb::TxnRequest;
 use pontoon_proto::etcdserverpb::request_op::Request as Operation;
 use pontoon_proto::metadata::FENCED;
 use pontoon_raft_core::types::StoreId;
-use pontoon_transport::internal::probe;
+use pontoon_transport::internal::{is_unanswered, probe};
 use prost::Message as _;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::request::ForwardedRequest;
 use crate::access::grant::{PREFIX_BYTES, message_bytes};
 
-/// The interval at which a slow call checks the health of its store.
+/// The interval at which a slow call checks the health of its replica.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A write waits this long for a hanging disk, because its client cannot simply repeat it.
 const WRITE_DISK_WAIT_MAX: Duration = Duration::from_secs(2);
-/// An error that comes later is not retried. Its store has waited for a leader, and another store would wait as long.
+/// A write waits this long at a store that is cut off. By then, a probe shows whether another store is really better off.
+const WRITE_CUT_OFF_WAIT_MAX: Duration = Duration::from_millis(600);
+/// An error that comes later is retried only if another replica can serve. Otherwise that one would wait as long for a leader.
 pub(super) const RETRIED_ERROR_AGE_MAX: Duration = Duration::from_secs(3);
 
-const READS: [&str; 13] = [
+const READS: [&str; 15] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Lease/LeaseTimeToLive",
     "/etcdserverpb.Lease/LeaseLeases",
@@ -41,6 +46,8 @@ const READS: [&str; 13] = [
     "/etcdserverpb.Auth/RoleGet",
     "/etcdserverpb.Auth/RoleList",
     "/v3electionpb.Election/Leader",
+    "/pontoon.v1.Admin/ReadLog",
+    "/pontoon.v1.Admin/DescribeLog",
 ];
 
 fn only_reads(txn: &TxnRequest) -> bool {
@@ -59,8 +66,8 @@ fn is_reading_txn(bytes: &[u8]) -> bool {
 }
 
 /// Returns whether the call changes nothing. It decodes a transaction, so only slow and failed calls ask.
-pub(super) fn is_read(path: &str, request: &ForwardedRequest) -> bool {
-    READS.contains(&path) || (path == "/etcdserverpb.KV/Txn" && is_reading_txn(&request.bytes()))
+pub(super) fn is_read(path: &str, message: impl FnOnce() -> Bytes) -> bool {
+    READS.contains(&path) || (path == "/etcdserverpb.KV/Txn" && is_reading_txn(&message()))
 }
 
 /// Returns the error of a response, if another replica of the keyspace may not have it.
@@ -80,35 +87,62 @@ pub(super) fn is_not_executed(status: &Status) -> bool {
 /// The error of an attempt that leaves its store for a healthier one.
 pub(super) fn outdone() -> Status {
     Status::unavailable(
-        "pontoon: the store of the keyspace cannot be reached: it is silent, or its disk hangs",
+        "pontoon: the store of the keyspace cannot be reached: it is silent or cut off, or its disk hangs",
     )
 }
 
-fn leaves(store: &StoreHealth, other: &StoreHealth, can_repeat: impl FnOnce() -> bool) -> bool {
-    store.is_worse_than(other)
-        && (store.has_timed_out || store.disk_wait > WRITE_DISK_WAIT_MAX || can_repeat())
+/// Returns whether a call leaves `replica` for `other`. `is_overdue` says that the call has waited for [`WRITE_CUT_OFF_WAIT_MAX`],
+/// and that the other store has responded meanwhile.
+fn leaves(
+    replica: &ReplicaHealth,
+    other: &ReplicaHealth,
+    is_overdue: bool,
+    can_repeat: impl FnOnce() -> bool,
+) -> bool {
+    let ReplicaHealth { store, condition } = replica;
+    let has_lost_quorum =
+        is_overdue && *condition == Condition::CutOff && other.condition < Condition::Indirect;
+    let has_failed =
+        store.is_worse_than(&other.store) && (store.has_timed_out || store.disk_wait > WRITE_DISK_WAIT_MAX);
+    replica.is_worse_than(other) && (has_failed || has_lost_quorum || can_repeat())
 }
 
-/// Completes when a call should no longer wait for `store`, because one of the `others` is better.
-pub(super) async fn until_outdone(
-    node: &Node,
-    store: StoreId,
-    others: &[StoreId],
-    can_repeat: impl Fn() -> bool,
-) {
+/// Calls `check` at an interval, until it returns a value.
+pub(super) async fn until_some<T>(mut check: impl FnMut() -> Option<T>) -> T {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        probe(node.transport(), store);
-        let health = store_health(node, store);
-        if others.iter().any(|other| leaves(&health, &store_health(node, *other), &can_repeat)) {
-            return;
+        if let Some(found) = check() {
+            return found;
         }
     }
 }
 
+/// Completes when a call should no longer wait for the replica on `store`, because one on the `others` is better.
+pub(super) async fn until_outdone(
+    node: &Node,
+    store: StoreId,
+    others: &[StoreId],
+    health: impl Fn(StoreId) -> ReplicaHealth,
+    can_repeat: impl Fn() -> bool,
+) {
+    let (transport, mut slow_since) = (node.transport(), None);
+    let check = || {
+        let (replica, slow_for) = (health(store), slow_since.get_or_insert_with(Instant::now).elapsed());
+        let is_better = |other: &StoreId| {
+            let is_overdue = CHECK_INTERVAL + slow_for >= WRITE_CUT_OFF_WAIT_MAX
+                && !is_unanswered(transport, *other, CHECK_INTERVAL);
+            leaves(&replica, &health(*other), is_overdue, &can_repeat)
+        };
+        let is_outdone = others.iter().any(is_better);
+        others.iter().chain([&store]).for_each(|store| probe(transport, *store));
+        is_outdone.then_some(())
+    };
+    until_some(check).await;
+}
+
 #[cfg(test)]
 mod tests {
-    use pontoon_node::internal::Contact;
+    use pontoon_node::internal::{Contact, StoreHealth};
     use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
 
     use super::*;
@@ -144,7 +178,27 @@ mod tests {
             (silent, disk(0), [true, false]),
             (StoreHealth { has_timed_out: true, ..silent }, disk(0), [true, true]),
         ] {
-            assert_eq!([true, false].map(|is_read| leaves(&store, &other, || is_read)), by_read_and_write);
+            let [store, other] = [store, other].map(|store| ReplicaHealth { store, ..Default::default() });
+            let leave = [true, false].map(|is_read| leaves(&store, &other, true, || is_read));
+            assert_eq!(leave, by_read_and_write);
+        }
+    }
+
+    #[test]
+    fn a_write_leaves_only_a_replica_that_will_not_learn_its_outcome() {
+        use Condition::{Behind, CutOff, Indirect, Leaderless, Serving};
+        for (replica, other, is_overdue, by_read_and_write) in [
+            (Behind, Serving, true, [true, false]),
+            (Leaderless, Serving, true, [true, false]),
+            (CutOff, Leaderless, true, [true, true]),
+            (CutOff, Serving, false, [true, false]),
+            (CutOff, Indirect, true, [true, false]),
+            (CutOff, CutOff, true, [false, false]),
+        ] {
+            let [replica, other] =
+                [replica, other].map(|condition| ReplicaHealth { condition, ..Default::default() });
+            let leave = [true, false].map(|is_read| leaves(&replica, &other, is_overdue, || is_read));
+            assert_eq!(leave, by_read_and_write, "{replica:?} {other:?}");
         }
     }
 }

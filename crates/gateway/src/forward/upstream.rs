@@ -1,4 +1,4 @@
-//! Sends a call to the stores that have its keyspace, one after another while that is safe.
+//! Sends a call to the stores that have its keyspace or log, one after another while that is safe.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,6 +7,8 @@ use pontoon_http2::internal::EncodedHead;
 use pontoon_kv::internal::Authorization;
 use pontoon_kv::keyspace::dialled_address;
 use pontoon_kv::{CertificateUser, ClientIdentity, FastPathResponse, outcome};
+use pontoon_node::Node;
+use pontoon_node::internal::{ReplicaHealth, replica_health, store_health};
 use pontoon_proto::metadata::{
     DIALLED, FORWARDED, KEYSPACE, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON,
 };
@@ -15,7 +17,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::channels::Traffic;
+use super::channels::{Channels, Traffic};
 use super::list::ForwardedList;
 use super::request::ForwardedRequest;
 use super::response::ForwardedBody;
@@ -26,15 +28,33 @@ use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::private_keyspaces::Admitted;
 use crate::access::recheck::is_long_lived;
 use crate::admission::receiving::ReceivingLayer;
-use crate::admission::{Account, SMALL_BYTES};
+use crate::admission::{Account, Pools, SMALL_BYTES};
 use crate::protocol::deadline::TIMEOUT;
 use crate::protocol::methods;
 
+/// The parts of a store that send calls to other stores.
+#[derive(Clone, Debug)]
+pub(super) struct Dispatcher {
+    pub(super) node: Node,
+    pub(super) channels: Channels,
+    pub(super) pools: Arc<Pools>,
+}
+
+impl Dispatcher {
+    /// Returns the health of the replica on `store` of the keyspace or log `name`.
+    pub(super) fn health(&self, name: &str, store: StoreId) -> ReplicaHealth {
+        match self.channels.registry().group_named(name) {
+            Some(group) => replica_health(&self.node, group, store),
+            None => ReplicaHealth { store: store_health(&self.node, store), ..ReplicaHealth::default() },
+        }
+    }
+}
+
 /// The destination of a forwarded request.
 pub(crate) struct Upstream {
-    /// The name of the keyspace that the request addresses.
+    /// The name of the keyspace or log that the request addresses.
     pub(super) name: String,
-    /// The stores that have the keyspace, in the order in which to try them.
+    /// The stores that can take the request, in the order in which to try them.
     pub(super) stores: Vec<StoreId>,
 }
 
@@ -57,12 +77,12 @@ pub(super) async fn forward(
     let (mut head, mut body) =
         ReceivingLayer::new(Arc::clone(&shared.pools), usize::MAX).wrap(request).into_parts();
     let (path, rejected) = (head.uri.path(), body.watch_failure());
-    let is_unary = methods::at(path).is_some_and(|it| !it.streams_requests && !it.streams_responses);
-    let (timeout, request) = (head.headers.remove(TIMEOUT), ForwardedRequest::new(Body::new(body), is_unary));
+    let request = ForwardedRequest::new(Body::new(body), methods::is_unary(path));
+    let timeout = head.headers.remove(TIMEOUT);
     let head = Request::from_parts(head, ());
     upstream
         .send(
-            &shared,
+            &shared.dispatcher,
             &Call { head: &head, own_headers: &[], timeout, request },
             &upstream.encode(&head),
             Some(&rejected),
@@ -109,14 +129,14 @@ impl Upstream {
     /// The error of the last store that was tried.
     pub(super) async fn send(
         &self,
-        shared: &Shared,
+        dispatcher: &Dispatcher,
         call: &Call<'_>,
         encoded: &EncodedHead,
         rejected: Option<&OnceLock<Status>>,
     ) -> Result<FastPathResponse, Status> {
         let mut renewed = None;
         loop {
-            let sent = self.try_each(shared, call, renewed.as_deref().unwrap_or(encoded), rejected).await;
+            let sent = self.try_each(dispatcher, call, renewed.as_deref().unwrap_or(encoded), rejected).await;
             // A `Lock` or `Campaign` may have joined its queue, so `resume.rs` continues it.
             let required = sent.as_ref().err().and_then(required_revision);
             let Some(revision) = required.filter(|_| !is_long_lived(call.head.uri().path())) else {
@@ -130,18 +150,19 @@ impl Upstream {
     }
 
     /// Sends a call to one store after another, while that is safe.
-    async fn try_each(
+    pub(super) async fn try_each(
         &self,
-        shared: &Shared,
+        dispatcher: &Dispatcher,
         Call { head, timeout, request, .. }: &Call<'_>,
         encoded: &EncodedHead,
         rejected: Option<&OnceLock<Status>>,
     ) -> Result<FastPathResponse, Status> {
         let path = head.uri().path();
         let (began, is_unary, mut failure) = (Instant::now(), request.is_unary(), None);
-        let (is_read, rejected) = (|| unary::is_read(path, request), || rejected?.get().cloned());
+        let (is_read, rejected) = (|| unary::is_read(path, || request.bytes()), || rejected?.get().cloned());
+        let health = |store| dispatcher.health(&self.name, store);
         for (tried, &store) in self.stores.iter().enumerate() {
-            let (connection, slot) = match shared.channels.reserve(store, Traffic::Bulk) {
+            let (connection, slot) = match dispatcher.channels.reserve(store, Traffic::Bulk) {
                 Ok(reserved) => reserved,
                 Err(status) => {
                     failure = Some(status);
@@ -155,7 +176,7 @@ impl Upstream {
                 reply = connection.call(encoded, timeout.as_ref(), request.lend()) => {
                     reply.map_err(|error| (tunnel::unreachable(&error), error.is_unprocessed))
                 }
-                () = unary::until_outdone(&shared.node, store, others, || !request.is_sent() || is_read()), if may_leave => {
+                () = unary::until_outdone(&dispatcher.node, store, others, health, || !request.is_sent() || is_read()), if may_leave => {
                     Err((unary::outdone(), false))
                 }
             };
@@ -172,13 +193,15 @@ impl Upstream {
                         request.take_back();
                         return Err(outdated.clone());
                     }
+                    let is_worthwhile = || {
+                        began.elapsed() < unary::RETRIED_ERROR_AGE_MAX
+                            || others.iter().any(|other| health(*other).can_serve())
+                    };
                     let error = error.filter(|error| {
-                        may_leave
-                            && began.elapsed() < unary::RETRIED_ERROR_AGE_MAX
-                            && (unary::is_not_executed(error) || is_read())
+                        may_leave && is_worthwhile() && (unary::is_not_executed(error) || is_read())
                     });
                     let Some(error) = error else {
-                        let charge = Account::current_in(&shared.pools).response_charge();
+                        let charge = Account::current_in(&dispatcher.pools).response_charge();
                         let response = response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)));
                         let is_list = path == "/etcdserverpb.KV/Range";
                         let response = response

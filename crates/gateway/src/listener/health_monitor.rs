@@ -3,7 +3,6 @@
 //! - It probes the stores that serve forwarded calls, so that a silent one is noticed before its clients' leases expire.
 //! - It reports a stall of this store's disk to all peers, also to those that exchange no Raft messages with it.
 //! - It tests this store's disk while another store's stalls, which shows whether they stall together.
-//! - It makes long-lived calls leave a store that is worse than another.
 //! - It sends this store's clients away while other stores can serve them and this one cannot.
 
 use std::sync::Arc;
@@ -59,18 +58,11 @@ async fn compare_disks(node: &Node, open: &OpenConnections) {
 }
 
 async fn move_clients(node: &Node, stages: &Stages, forward: &Forwarder, open: &OpenConnections) {
-    let (mut contacts, mut unfit_checks) = (Vec::new(), 0);
+    let mut unfit_checks = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let registry = open.registry();
-        let stores: Vec<_> = registry.stores.values().map(StoreRecord::id).collect();
         forward.upstreams().into_iter().for_each(|store| probe(node.transport(), store));
-
-        let health: Vec<_> = stores.iter().map(|store| store_health(node, *store)).collect();
-        let before = std::mem::replace(&mut contacts, health.iter().map(|it| it.contact).collect());
-        if before != contacts || health.iter().any(StoreHealth::has_hanging_disk) {
-            forward.check_upstreams();
-        }
 
         let Some(reason) = unfitness(node, &registry).filter(|_| stages.is_ready()) else {
             if std::mem::take(&mut unfit_checks) >= UNFIT_CHECKS_MIN {

@@ -10,6 +10,7 @@
 //! the translation from JSON in front of the pipeline, and the services behind it.
 
 use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -309,13 +310,14 @@ impl Pipeline {
         let permit = self.queue.admit(&keyspace, call, request, &message, limit).await?;
         // Access may have been revoked while the call waited for its message or in the queue.
         decision.confirm()?;
+        let Own { timeout, headers, abort, .. } = own;
         let served = pin!(async {
             if let Some(small) = head.small {
-                return self.keys.answer_small(small, keyspace, request, message).await;
+                return self.keys.answer_small(small, keyspace, request, message.clone()).await;
             }
-            let body = RequestBody::Other(Body::new(FullBody::from(message)));
-            let mut request = Own { timeout: own.timeout, headers: own.headers, abort: own.abort, body }
-                .into_request(request);
+            let body = RequestBody::Other(Body::new(FullBody::from(message.clone())));
+            let mut request =
+                Own { timeout: timeout.clone(), headers: headers.clone(), abort, body }.into_request(request);
             request.extensions_mut().insert(FoundKeyspace(keyspace));
             let Ok(response) = Box::pin(self.services.clone().oneshot(request)).await;
             Ok(http(match head.is_long_lived.then(|| decision.grant()).flatten() {
@@ -323,7 +325,19 @@ impl Pipeline {
                 None => response,
             }))
         });
-        let response = meter.counted_response(meter.in_class(served).await?);
+        let served = pin!(meter.in_class(served));
+        let response = match self.forwarder.serve_or_leave(request, &message, served).await {
+            ControlFlow::Continue(response) => meter.counted_response(response?),
+            ControlFlow::Break(upstream) => {
+                drop(permit);
+                decision.confirm()?;
+                let (request, message, timeout) = (&decision.request, message.clone(), timeout.clone());
+                let encoded = upstream.encode(request).with(&headers);
+                let forwarded =
+                    self.forwarder.forward_message(&upstream, request, &headers, &encoded, timeout, message);
+                return Box::pin(forwarded).await;
+            }
+        };
         Ok(match (permit, response) {
             (Some(permit), FastPathResponse::Response(response)) => http(permit.end(*response)),
             (Some(permit), message) => {

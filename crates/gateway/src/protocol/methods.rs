@@ -57,3 +57,7 @@ pub(crate) fn all() -> &'static [GrpcMethod] {
 pub(crate) fn at(path: &str) -> Option<&'static GrpcMethod> {
     BY_PATH.get(path).copied()
 }
+
+pub(crate) fn is_unary(path: &str) -> bool {
+    at(path).is_some_and(|it| !it.streams_requests && !it.streams_responses)
+}

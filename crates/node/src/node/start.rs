@@ -29,6 +29,7 @@ use crate::peers::callers::Callers;
 use crate::peers::features::Features;
 use crate::peers::inbound::{Delivery, LogEntries};
 use crate::peers::link_timers::LinkTimers;
+use crate::peers::suspects::{Alerts, Suspects};
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::failure_monitor::FailureMonitor;
 use crate::repair::lost_state::SnapshotPermit;
@@ -109,6 +110,7 @@ impl Node {
         let member_events = broadcast::Sender::new(EVENTS_MAX);
         let asked = RequestedGroups::default();
         let (dormant, activity) = (Arc::<Dormant>::default(), Arc::<Activity>::default());
+        let suspects = Arc::<Suspects>::default();
         let tasks = inboxes
             .into_iter()
             .enumerate()
@@ -146,6 +148,7 @@ impl Node {
                         activity: Arc::clone(&activity),
                         member_events: member_events.clone(),
                         news: Arc::clone(&news),
+                        suspects: Arc::clone(&suspects),
                     },
                     failed: false,
                 };
@@ -181,6 +184,8 @@ impl Node {
             asked,
             dormant,
             activity,
+            suspects,
+            alerts: Alerts::default(),
             opening: Mutex::new(()),
             times,
             stopping: AtomicBool::new(false),

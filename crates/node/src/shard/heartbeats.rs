@@ -13,7 +13,7 @@ use crate::meta::META_GROUP;
 use crate::peers::health::test_disk;
 use crate::repair::state_fetch;
 use crate::shard::timers::Timer;
-use crate::shard::{Shard, deadline, mark, set_timer};
+use crate::shard::{Shard, deadline, mark, set_timer, standing};
 
 impl Shard {
     /// Handles a Raft message.
@@ -27,6 +27,11 @@ impl Shard {
             return;
         };
         let Some(message) = self.checks.filter(host, now, message) else { return };
+        if message.term >= host.core.term()
+            && standing::note_message(&self.observers.suspects, host, &message.body)
+        {
+            mark(&mut self.round.dirty, host);
+        }
         let disk = DiskHealth::of(&self.log);
         let asks_to_lead = matches!(message.body, Body::TimeoutNow);
         if disk.declines(&host.core, &host.hand_over.admission, &self.elections.full_disks, &message.body)

@@ -54,6 +54,7 @@ impl Shard {
         host.shared.stop(StopReason::Closed);
         self.observers.activity.led(host.shared.leader(), None);
         self.observers.activity.changed(&[(group, host.shared.commit())]);
+        self.observers.suspects.remove(group);
         self.timers.set(group, &mut host.timer, None);
         self.apply.send(host.shared.worker, Work::Close(group, done));
     }

@@ -30,7 +30,7 @@ use crate::retention::catch_up;
 use crate::retention::{compaction, has_grown, wants_sync};
 use crate::shard::outgoing::Outgoing;
 use crate::shard::routing::{ask_relayed, finish_read, route_commands, start_reads};
-use crate::shard::{Input, Shard, mark, set_timer};
+use crate::shard::{Input, Shard, mark, set_timer, standing};
 
 /// A group whose previous write is at least this old writes *occasionally*. Its clients do not send one write after
 /// another, so a short wait for a shared sync does not lower their throughput.
@@ -114,6 +114,9 @@ impl Shard {
         }
         self.send(host, round, ready.messages, effects);
         for read in ready.reads {
+            if let Some(index) = read.index.filter(|_| !host.core.is_leader()) {
+                standing::note_commit(&self.observers.suspects, host, index);
+            }
             finish_read(host, read.context, read.index, now);
         }
         ready.server_changes.into_iter().for_each(|done| self.report_member_change(host, done));
@@ -205,6 +208,7 @@ impl Shard {
         self.observers.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
         self.checks.state_changed(host);
         note_state_change(host, change, round.now);
+        standing::note_leadership(&self.observers.suspects, host);
         if !host.commands.arrived.is_empty() {
             self.route(host, round);
         }

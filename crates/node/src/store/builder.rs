@@ -41,6 +41,7 @@ use crate::elections::placement::place_leaders;
 use crate::error::OpenGroupError;
 use crate::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord, check_group_name};
 use crate::node::Node;
+use crate::peers::outages::report_outages;
 use crate::state_machine::{MachineError, StateMachine};
 
 /// The number of requests that another store can forward to this one at a time.
@@ -500,6 +501,7 @@ impl Store {
             tokio::spawn(announce_build(Arc::clone(&managed))),
             tokio::spawn(move_replicas(Arc::clone(&managed))),
             tokio::spawn(place_leaders(self.node.clone(), managed.registry.clone())),
+            tokio::spawn(report_outages(self.node.clone(), managed.registry.clone())),
             tokio::spawn(compare_periodically(Arc::clone(&managed), management.compare_interval)),
             tokio::spawn(self.node.clone().discover_peers(managed.registry.clone(), move |_, address| {
                 (host(address).is_some() && (allows_remote || is_loopback(address)))

@@ -16,7 +16,7 @@ use super::managed::{Managed, Reader};
 use super::replica::COMMAND_BYTES_MAX;
 use super::state_type::StateType;
 use super::wire::{Call, Inspected, Request};
-use crate::meta::{ClusterVersion, ReplicaState};
+use crate::meta::ClusterVersion;
 use crate::requests::work_class;
 
 /// A group of a managed cluster. Created by [`Store::create_group`](crate::Store::create_group) and
@@ -381,7 +381,8 @@ impl GroupHandle {
         self.0.managed.retry_with(self.retry_timeout(), attempt).await
     }
 
-    /// Sends the request to one replica. The first attempt prefers the local one.
+    /// Sends the request to one replica. The first attempt prefers the local one. No attempt goes to a replica that
+    /// cannot serve while another is better off.
     async fn attempt(&self, request: Request, is_first: bool) -> Result<Bytes, ClusterError> {
         let (node, cursor) = (&self.0.managed.node, self.0.hints.cursor.load(Ordering::Relaxed));
         let store = {
@@ -389,9 +390,22 @@ impl GroupHandle {
             let group = registry
                 .group(self.0.id)
                 .ok_or_else(|| ClusterError::NoSuchGroup { name: self.0.name.clone() })?;
-            let local = group.on(node.store().0).filter(|own| is_first && own.state() == ReplicaState::Voter);
-            let other = || group.voters().nth(cursor % group.voters().count().max(1));
-            local.or_else(other).map_or_else(|| node.store(), |replica| replica.id().store)
+            let voters = || group.voters().map(|voter| StoreId(voter.store));
+            let is_outdone = |store: StoreId| {
+                let health = node.replica_health(group, store);
+                !health.can_serve()
+                    && voters().any(|it| health.is_worse_than(&node.replica_health(group, it)))
+            };
+            let keeps = |own: &StoreId| request.is_stale || !node.alerts().is_raised() || !is_outdone(*own);
+            let local = voters().find(|store| is_first && *store == node.store()).filter(keeps);
+            let first = cursor % voters().count().max(1);
+            let other = || {
+                voters()
+                    .skip(first)
+                    .chain(voters().take(first))
+                    .find(|store| request.is_stale || !is_outdone(*store))
+            };
+            local.or_else(other).unwrap_or_else(|| node.store())
         };
         let result = self.0.managed.send(store, Request { group: self.0.id.0, ..request }).await;
         if matches!(result, Err(ClusterError::Unavailable { .. })) {

@@ -8,7 +8,7 @@ use crate::error::WireError;
 
 /// Maximum Raft messages, proposals and replies in one frame. This crate sends at most a quarter as many.
 pub(crate) const ITEMS_MAX: usize = 16_384;
-/// Maximum number of integers in all coalesced heartbeats of one frame: eight fields per heartbeat.
+/// Maximum number of integers in all coalesced heartbeats and the outages of one frame: eight fields per heartbeat.
 pub(crate) const COLUMNS_MAX: usize = 8 * ITEMS_MAX;
 /// Maximum log entries in one frame. This crate stays below it: it counts at least 48 bytes per entry against
 /// a frame limit of 1 MiB.
@@ -25,6 +25,7 @@ const FRAME_STATES_WANTED: u64 = 13;
 const FRAME_REPLICA_CHECKS: u64 = 15;
 const FRAME_UNOBSERVED_GROUPS: u64 = 16;
 const FRAME_DECLINED_TRANSFERS: u64 = 17;
+const FRAME_OUTAGES: u64 = 22;
 const BEATS_GROUPS: u64 = 2;
 pub(super) const MESSAGE_APPEND: u32 = 9;
 pub(super) const APPEND_ENTRIES: u32 = 4;
@@ -113,6 +114,8 @@ pub(super) fn frame(encoded: &[u8]) -> Result<usize, WireError> {
             (FRAME_BEATS, Value::Bytes(beats)) => {
                 items += 1 + self::beats(beats, &mut columns)?;
             }
+            // A report consists of lists of integers too.
+            (FRAME_OUTAGES, Value::Bytes(lists)) => _ = self::beats(lists, &mut columns)?,
             (FRAME_PROPOSALS | FRAME_REPLIES | FRAME_ADMITTED | FRAME_PIECES, _)
             | (FRAME_STATES_WANTED | FRAME_REPLICA_CHECKS, _) => items += 1,
             (FRAME_UNOBSERVED_GROUPS | FRAME_DECLINED_TRANSFERS, groups) => items += groups.numbers(),
