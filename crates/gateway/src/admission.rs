@@ -9,7 +9,7 @@
 //! | watchers | watchers of all streams | `listener/router.rs` |
 //! | requests, reserved requests, probe requests | open requests and streams | `admission/slots.rs` |
 //! | request bytes | request bodies | `listener/http2.rs`, `admission/receiving.rs`, `json/requests.rs` |
-//! | response bytes | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs`, `json/websocket.rs` |
+//! | response bytes | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs`, `forward/list.rs`, `json/websocket.rs` |
 
 mod charge;
 mod connections;

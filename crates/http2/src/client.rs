@@ -7,9 +7,11 @@
 //! |---|---|
 //! | `client/state.rs` | the protocol, without I/O |
 //! | `client/task.rs` | the task of a connection |
+//! | `client/window.rs` | flow control and memory of one response |
 
 mod state;
 mod task;
+mod window;
 
 use std::fmt::Display;
 use std::future::poll_fn;
@@ -24,8 +26,8 @@ use http_body::{Body, Frame};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use self::state::CallError;
-pub(crate) use self::state::STREAM_WINDOW_BYTES;
 use self::state::Shared;
+pub use self::window::{Allowance, NARROW_WINDOW_BYTES, WIDE_WINDOW_BYTES};
 use crate::head::{TIMEOUT, is_connection_specific};
 use crate::hpack::put_literal;
 
@@ -177,6 +179,11 @@ impl<B: Body<Data = Bytes, Error: Display> + Unpin> Reply<B> {
         let body = self.shared.with(|state| state.take_success(self.id, bytes_max))?;
         self.has_ended = true;
         Some(body)
+    }
+
+    /// Charges the unread bytes of the response to `allowance`, which also decides about its window.
+    pub fn set_allowance(&mut self, allowance: impl Allowance) {
+        self.shared.with(|state| state.set_allowance(self.id, Box::new(allowance)));
     }
 
     /// Returns the response.

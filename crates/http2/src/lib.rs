@@ -69,8 +69,7 @@ pub use stream::{Answer, BrokenOff, Incoming};
 
 /// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
 pub mod internal {
-    pub use crate::client::{CallError, Client, EncodedHead, Reply};
-
-    /// The most bytes of a response that a [`Client`] buffers until they are read.
-    pub const STREAM_WINDOW_BYTES: u32 = crate::client::STREAM_WINDOW_BYTES;
+    pub use crate::client::{
+        Allowance, CallError, Client, EncodedHead, NARROW_WINDOW_BYTES, Reply, WIDE_WINDOW_BYTES,
+    };
 }

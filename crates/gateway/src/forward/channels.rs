@@ -2,7 +2,7 @@
 //!
 //! Clients' calls use `pontoon-http2`'s client, which sends the calls of all tenants in common writes. No call may exhaust a resource of
 //! its connection. So another connection is opened before the stream limit is near, and the connection window is far larger than the
-//! windows of all stalled streams together (`forward/response.rs` bounds their number).
+//! windows of all stalled streams together (`forward/response.rs` bounds those).
 //!
 //! The calls to logs use that client too. The admin API's other calls are few, and use tonic's channels.
 

@@ -2,6 +2,8 @@
 //!
 //! gRPC-Go reports a message that ends early, or that it cannot decode, as INTERNAL, whatever follows it. So a list is passed on
 //! up to its last complete key. If its store fails, an unknown field pads it to its announced length, and the trailers fail the call.
+//!
+//! That takes memory for the key that is arriving. If the client has none to spare, the key is passed on as it arrives.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,7 +15,9 @@ use pontoon_kv::internal::list_padding;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::response::take_spare;
 use crate::access::grant::PREFIX_BYTES;
+use crate::admission::{Charge, SMALL_BYTES};
 
 /// The part of a response that comes next. All fields of a `RangeResponse` have tags of one byte.
 #[derive(Clone, Copy, Debug)]
@@ -106,12 +110,32 @@ pub(super) struct ForwardedList {
     body: Body,
     fields: Fields,
     trailers: Option<Frame<Bytes>>,
+    /// The bytes in `fields`, and their memory.
+    buffered_bytes: usize,
+    charge: Charge,
 }
 
 impl ForwardedList {
     /// `body` must report a failure in its trailers.
-    pub(super) fn new(body: Body) -> Self {
-        Self { body, fields: Fields::new(), trailers: None }
+    pub(super) fn new(body: Body, charge: Charge) -> Self {
+        Self { body, fields: Fields::new(), trailers: None, buffered_bytes: 0, charge }
+    }
+
+    fn push(&mut self, chunk: Bytes) {
+        self.buffered_bytes += chunk.len();
+        self.fields.push(chunk);
+        let is_large = !self.fields.held.is_empty() && self.buffered_bytes > SMALL_BYTES;
+        if is_large && !take_spare(&mut self.charge, self.buffered_bytes) {
+            self.fields.output.extend(self.fields.held.drain(..));
+        }
+    }
+
+    fn pop(&mut self) -> Option<Bytes> {
+        let chunk = self.fields.output.pop_front()?;
+        // The padding of a broken list was never counted.
+        self.buffered_bytes = self.buffered_bytes.saturating_sub(chunk.len());
+        self.charge.resize(self.charge.amount().min(self.buffered_bytes));
+        Some(chunk)
     }
 }
 
@@ -122,14 +146,12 @@ impl http_body::Body for ForwardedList {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         loop {
-            if let Some(frame) =
-                this.fields.output.pop_front().map(Frame::data).or_else(|| this.trailers.take())
-            {
+            if let Some(frame) = this.pop().map(Frame::data).or_else(|| this.trailers.take()) {
                 return Poll::Ready(Some(Ok(frame)));
             }
             match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(chunk) => this.fields.push(chunk),
+                    Ok(chunk) => this.push(chunk),
                     Err(trailers) => {
                         this.fields.pad();
                         this.trailers = Some(trailers);
@@ -152,6 +174,28 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+    use crate::admission::{Account, Pool};
+
+    #[test]
+    fn a_large_key_is_held_back_only_while_its_memory_is_charged() {
+        let kv = KeyValue { value: vec![7; 1 << 20].into(), ..KeyValue::default() };
+        let list = RangeResponse { kvs: vec![kv], count: 1, ..RangeResponse::default() }.encode_to_vec();
+        let body = [&[0], &u32::try_from(list.len()).unwrap().to_be_bytes()[..], &list].concat();
+        for (capacity, is_held) in [(64 << 20, true), (64 << 10, false)] {
+            let pool = Pool::new("test", pontoon_flow::tenant_pool::Size::of(capacity, 0));
+            let mut list = ForwardedList::new(Body::empty(), Charge::new(&pool, Account::for_connection()));
+            let (mut arrived, mut passed, mut held_max) = (0, Vec::new(), 0);
+            for chunk in body.chunks(64 << 10) {
+                list.push(Bytes::copy_from_slice(chunk));
+                passed.extend(std::iter::from_fn(|| list.pop()).flatten());
+                arrived += chunk.len();
+                assert_eq!(pool.used(), arrived - passed.len());
+                held_max = pool.used().max(held_max);
+            }
+            assert!(passed == body);
+            assert_eq!(held_max > 0, is_held);
+        }
+    }
 
     #[test]
     fn a_list_that_breaks_anywhere_is_a_valid_message_of_its_announced_length() {

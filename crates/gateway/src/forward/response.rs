@@ -1,95 +1,89 @@
-//! The body of a forwarded response.
+//! The body of a forwarded response, and its memory.
 //!
-//! A client that stops reading leaves up to one stream window of data in this store's connection to the upstream store. That
-//! buffer cannot be inspected. So a stream that has not drained it for [`LAG_MAX`] is charged a full window, and is cancelled
-//! upstream if the client's share does not cover that.
+//! The bytes that the client has not read yet are charged to the response memory as they arrive. While the client's share is nearly
+//! used up, its responses keep narrow windows, so the rest of them waits at the upstream store. If the share does not cover even
+//! those, the call is cancelled.
 //!
 //! If the upstream stream breaks, for example because its store has died, the response ends with UNAVAILABLE. Passing
 //! the error on would reset the client's stream, which gRPC clients report as INTERNAL and do not retry.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::task::{Context, Poll};
-use std::time::Duration;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, Response};
 use http_body::Frame;
-use pontoon_http2::internal::STREAM_WINDOW_BYTES;
-use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use pontoon_http2::internal::{Allowance, CallError, Reply, WIDE_WINDOW_BYTES};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::admission::Charge;
+use super::request::Attempt;
+use crate::admission::{Charge, SMALL_BYTES};
 use crate::forward::channels::StreamSlot;
 
-const LAG_MAX: Duration = Duration::from_secs(2);
+/// Memory that only speeds a response up is taken while this fraction of the pool would remain within the client's share.
+const SPARE_DIVISOR: usize = 4;
 
-pub(super) struct ForwardedBody {
-    state: Arc<Mutex<State>>,
-    watchdog: Option<JoinHandle<()>>,
-    /// Whether this store has ended the response with trailers of its own.
-    has_ended: bool,
+/// Resizes a charge for memory that the response can do without. Returns `false`, and changes nothing, if the client's other
+/// responses may need it.
+pub(super) fn take_spare(charge: &mut Charge, bytes: usize) -> bool {
+    let spare_bytes = charge.pool().capacity() / SPARE_DIVISOR;
+    (bytes <= charge.amount() || charge.try_resize(bytes + spare_bytes)) && charge.try_resize(bytes)
+}
+
+/// The memory of one response's unread bytes.
+struct Unread {
+    charge: Charge,
+    is_unary: bool,
+    /// The wide window of a unary response, which is charged in advance. That of a stream is not, because it may stay idle.
+    reserved_bytes: usize,
+}
+
+impl Allowance for Unread {
+    fn hold(&mut self, bytes: usize) -> bool {
+        self.charge.resize(self.reserved_bytes.max(if bytes > SMALL_BYTES { bytes } else { 0 }))
+    }
+
+    fn may_widen(&mut self) -> bool {
+        let before = self.charge.amount();
+        let may_widen = take_spare(&mut self.charge, WIDE_WINDOW_BYTES);
+        if may_widen && self.is_unary {
+            self.reserved_bytes = WIDE_WINDOW_BYTES;
+        } else if may_widen {
+            self.charge.resize(before);
+        }
+        may_widen
+    }
+}
+
+struct ForwardedBody {
+    /// `None` once this store has ended the response with trailers of its own.
+    upstream: Option<Reply<Attempt>>,
     _slot: StreamSlot,
 }
 
-struct State {
-    /// The upstream store's response body; `None` once the stream was cancelled or has broken.
-    upstream: Option<Body>,
-    /// The time since which the client has been reading more slowly than the upstream store sends. Set at the
-    /// first frame after the buffer of upstream data was last empty.
-    lags_since: Option<Instant>,
-    is_watched: bool,
+/// Returns the response for the client. `charge` pays for its unread bytes, and `slot` is held until it ends.
+pub(super) fn pass_on(
+    mut reply: Reply<Attempt>,
+    slot: StreamSlot,
     charge: Charge,
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl ForwardedBody {
-    pub(super) fn new(upstream: Body, slot: StreamSlot, charge: Charge) -> Self {
-        let state = State { upstream: Some(upstream), lags_since: None, is_watched: false, charge };
-        Self { state: Arc::new(Mutex::new(state)), watchdog: None, has_ended: false, _slot: slot }
-    }
-}
-
-/// Watches a forwarded stream whose client lags, until the client has caught up, has been charged for the
-/// buffered data, or has had its stream cancelled. It is a separate task, because the body is not polled
-/// while the client is not reading.
-async fn watchdog(state: Weak<Mutex<State>>, mut deadline: Instant) {
-    loop {
-        tokio::time::sleep_until(deadline).await;
-        let Some(state) = state.upgrade() else { return };
-        let mut state = lock(&state);
-        if let Some(since) = state.lags_since {
-            if since + LAG_MAX > deadline {
-                deadline = since + LAG_MAX;
-                continue;
-            }
-            if !state.charge.resize(STREAM_WINDOW_BYTES as usize) {
-                state.upstream = None;
-            }
-        }
-        state.is_watched = false;
-        return;
-    }
+    is_unary: bool,
+) -> Response<Body> {
+    reply.set_allowance(Unread { charge, is_unary, reserved_bytes: 0 });
+    reply.into_response().map(|reply| Body::new(ForwardedBody { upstream: Some(reply), _slot: slot }))
 }
 
 /// Returns trailers with the status UNAVAILABLE, which makes etcd's clients resume a watch where it stopped.
-fn unavailable(message: impl Into<String>) -> Result<Frame<Bytes>, Status> {
+fn unavailable(error: &CallError) -> Result<Frame<Bytes>, Status> {
+    let status = Status::unavailable(match error.is_over_allowance {
+        true => "pontoon: the client reads this forwarded response too slowly, and the store has no memory left to buffer \
+                 it; try again"
+            .to_owned(),
+        false => format!("pontoon: the connection to the keyspace's store broke: {error}"),
+    });
     let mut trailers = HeaderMap::new();
-    Status::unavailable(message).add_header(&mut trailers)?;
+    status.add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
-}
-
-/// Returns the trailers of a stream that was cancelled for lagging.
-fn cancelled() -> Result<Frame<Bytes>, Status> {
-    unavailable(
-        "pontoon: the client reads this forwarded response too slowly, and the store has no memory left to buffer it; \
-         try again",
-    )
 }
 
 impl http_body::Body for ForwardedBody {
@@ -98,96 +92,47 @@ impl http_body::Body for ForwardedBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        let mut state = lock(&this.state);
-        let Some(upstream) = &mut state.upstream else {
-            return Poll::Ready((!std::mem::replace(&mut this.has_ended, true)).then(cancelled));
-        };
-        let polled = Pin::new(upstream).poll_frame(cx);
-        if matches!(&polled, Poll::Ready(Some(Ok(frame))) if frame.is_data()) {
-            let since = *state.lags_since.get_or_insert_with(Instant::now);
-            if !state.is_watched && state.charge.amount() == 0 {
-                state.is_watched = true;
-                this.watchdog = Some(tokio::spawn(watchdog(Arc::downgrade(&this.state), since + LAG_MAX)));
-            }
-        } else {
-            state.lags_since = None;
-            state.charge.resize(0);
-        }
-        if let Poll::Ready(Some(Err(error))) = &polled {
-            (state.upstream, this.has_ended) = (None, true);
-            let message =
-                format!("pontoon: the connection to the keyspace's store broke: {}", error.message());
-            return Poll::Ready(Some(unavailable(message)));
-        }
-        polled
+        let Some(upstream) = &mut this.upstream else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(upstream).poll_frame(cx));
+        Poll::Ready(frame.map(|frame| {
+            frame.or_else(|error| {
+                this.upstream = None;
+                unavailable(&error)
+            })
+        }))
     }
 
     fn is_end_stream(&self) -> bool {
-        lock(&self.state).upstream.as_ref().map_or(self.has_ended, Body::is_end_stream)
-    }
-}
-
-impl Drop for ForwardedBody {
-    fn drop(&mut self) {
-        if let Some(watchdog) = &self.watchdog {
-            watchdog.abort();
-        }
+        self.upstream.as_ref().is_none_or(Reply::is_end_stream)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
-    use futures_util::FutureExt as _;
-    use http_body::Body as _;
     use pontoon_flow::tenant_pool::Size;
-    use tokio::sync::mpsc;
+    use pontoon_http2::internal::NARROW_WINDOW_BYTES;
 
     use super::*;
     use crate::admission::{Account, Pool};
 
-    struct Upstream(mpsc::UnboundedReceiver<Bytes>);
+    #[test]
+    fn wide_windows_leave_memory_for_a_thousand_narrow_ones() {
+        let (pool, account) = (Pool::new("test", Size::of(256 << 20, 4 << 20)), Account::for_connection());
+        let open =
+            |is_unary| Unread { charge: Charge::new(&pool, account.clone()), is_unary, reserved_bytes: 0 };
+        let mut stream = open(false);
+        assert!(stream.may_widen() && stream.hold(SMALL_BYTES));
+        assert_eq!(pool.used(), 0, "an idle stream holds nothing");
 
-    impl http_body::Body for Upstream {
-        type Data = Bytes;
-        type Error = Status;
-        fn poll_frame(
-            mut self: Pin<&mut Self>,
-            cx: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-            self.0.poll_recv(cx).map(|data| data.map(|data| Ok(Frame::data(data))))
+        let (mut responses, mut wide): (Vec<_>, _) = ((0..1000).map(|_| open(true)).collect(), 0);
+        for response in &mut responses {
+            assert!(response.hold(NARROW_WINDOW_BYTES));
+            wide += usize::from(response.may_widen());
         }
-    }
-
-    async fn next(body: &mut ForwardedBody) -> Option<Frame<Bytes>> {
-        poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await.map(Result::unwrap)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn lagging_streams_are_charged_and_cancelled_beyond_the_pool() {
-        let pool = Pool::new("test", Size::of(3 << 20, 3 << 20));
-        let open = async || {
-            let (upstream, data) = mpsc::unbounded_channel();
-            let charge = Charge::new(&pool, Account::for_connection());
-            let mut body = ForwardedBody::new(Body::new(Upstream(data)), StreamSlot::default(), charge);
-            upstream.send(Bytes::from_static(b"event")).unwrap();
-            assert!(next(&mut body).await.unwrap().is_data());
-            (upstream, body)
-        };
-        let (first_upstream, mut first) = open().await;
-        tokio::time::sleep(2 * LAG_MAX).await;
-        let (second_upstream, mut second) = open().await;
-        let (reader_upstream, mut reader) = open().await;
-        assert!(next(&mut reader).now_or_never().is_none());
-        tokio::time::sleep(2 * LAG_MAX).await;
-
-        assert_eq!(pool.used(), STREAM_WINDOW_BYTES as usize);
-        let upstreams = [&first_upstream, &second_upstream, &reader_upstream];
-        assert_eq!(upstreams.map(mpsc::UnboundedSender::is_closed), [false, true, false]);
-        assert_eq!(next(&mut second).await.unwrap().trailers_ref().unwrap()["grpc-status"], "14");
-        assert!(second.is_end_stream() && next(&mut second).await.is_none());
-        assert!(next(&mut first).now_or_never().is_none());
-        assert_eq!(pool.used(), 0, "the first stream has caught up");
+        assert!((10..30).contains(&wide), "{wide}");
+        assert_eq!(pool.used(), wide * WIDE_WINDOW_BYTES + (1000 - wide) * NARROW_WINDOW_BYTES);
+        assert!(!stream.may_widen() && !stream.hold(100 << 20));
+        drop(responses);
+        assert_eq!(pool.used(), 0);
     }
 }

@@ -41,7 +41,7 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
     }
 }
 
-pub(super) fn into_response<B>(reply: Reply<B>) -> Response<Body>
+fn into_response<B>(reply: Reply<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error = Status> + Unpin + Send + 'static,
 {

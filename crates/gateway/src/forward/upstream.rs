@@ -20,8 +20,7 @@ use tonic::body::Body;
 use super::channels::{Channels, Traffic};
 use super::list::ForwardedList;
 use super::request::ForwardedRequest;
-use super::response::ForwardedBody;
-use super::{Shared, not_executed, tunnel, unary};
+use super::{Shared, not_executed, response, tunnel, unary};
 use crate::access::callers::{Caller, hops};
 use crate::access::forwarded_grant::{renew, required_revision};
 use crate::access::forwarded_identity::ForwardedIdentity;
@@ -185,7 +184,8 @@ impl Upstream {
                     if is_unary && let Some(message) = reply.take_success(SMALL_BYTES) {
                         return Ok(FastPathResponse::Message(message));
                     }
-                    let response = tunnel::into_response(reply);
+                    let account = Account::current_in(&dispatcher.pools);
+                    let response = response::pass_on(reply, slot, account.response_charge(), is_unary);
                     let error = unary::transient_error(&response);
                     if let Some(outdated) =
                         error.as_ref().filter(|it| is_unary && required_revision(it).is_some())
@@ -201,11 +201,11 @@ impl Upstream {
                         may_leave && is_worthwhile() && (unary::is_not_executed(error) || is_read())
                     });
                     let Some(error) = error else {
-                        let charge = Account::current_in(&dispatcher.pools).response_charge();
-                        let response = response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)));
-                        let is_list = path == "/etcdserverpb.KV/Range";
-                        let response = response
-                            .map(|body| if is_list { Body::new(ForwardedList::new(body)) } else { body });
+                        let response = match path {
+                            "/etcdserverpb.KV/Range" => response
+                                .map(|body| Body::new(ForwardedList::new(body, account.response_charge()))),
+                            _ => response,
+                        };
                         return Ok(FastPathResponse::Response(Box::new(response)));
                     };
                     request.take_back();

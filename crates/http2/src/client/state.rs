@@ -9,6 +9,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Frame as BodyFrame;
 
+use super::window::{Allowance, NARROW_WINDOW_BYTES, Window};
 use crate::frame::{
     self, ACK, Code, END_HEADERS, END_STREAM, Fault, Frame, INITIAL_WINDOW_BYTES, NUMBER_MAX,
     PAYLOAD_BYTES_MAX, PREFACE,
@@ -16,8 +17,6 @@ use crate::frame::{
 use crate::head::TIMEOUT;
 use crate::hpack::{Decoder, put_literal};
 
-/// The receive window of a stream. That of the connection is the largest possible, so that unread responses block no others.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Received data is buffered in chunks of up to this size. The frames that arrive before the next read share a chunk.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// A request of more than one frame waits while the output has this size, so that it delays small requests only briefly.
@@ -32,11 +31,13 @@ pub struct CallError {
     pub(super) reason: Arc<str>,
     /// Whether it is certain that the server has not processed the request.
     pub is_unprocessed: bool,
+    /// Whether the call was cancelled because its unread response exceeded its [`Allowance`].
+    pub is_over_allowance: bool,
 }
 
 impl CallError {
     pub(super) fn new(reason: impl Into<Arc<str>>) -> Self {
-        Self { reason: reason.into(), is_unprocessed: false }
+        Self { reason: reason.into(), is_unprocessed: false, is_over_allowance: false }
     }
 
     fn unprocessed(reason: impl Into<Arc<str>>) -> Self {
@@ -116,9 +117,7 @@ struct Stream {
     chunks: VecDeque<Vec<u8>>,
     /// The end of the response: its trailers, if it has any, or the reason why it is incomplete.
     end: Option<Result<Option<Fields>, CallError>>,
-    /// The bytes that the server has sent and may not send again yet, and those of them that were read.
-    used_bytes: usize,
-    read_bytes: usize,
+    window: Window,
     /// The stream's send window minus [`State::initial_window`].
     credit: i64,
     is_request_complete: bool,
@@ -142,12 +141,33 @@ impl Stream {
         Poll::Pending
     }
 
+    /// Discards the response if its allowance does not cover it. `id` is the stream's, and `out` the connection's output.
+    fn charge(&mut self, id: u32, out: &mut Vec<u8>) {
+        if self.window.charge() {
+            return;
+        }
+        if self.is_open() {
+            put_cancel(out, id);
+        }
+        let error = CallError { is_over_allowance: true, ..CallError::new("the response is not read") };
+        (self.chunks, self.window) = Default::default();
+        (self.end, self.is_reset) = (Some(Err(error)), true);
+    }
+
+    fn is_open(&self) -> bool {
+        !(self.is_reset || (self.is_request_complete && self.end.is_some()))
+    }
+
     /// Records that the server has closed the stream. A complete response stays readable.
     fn fail(&mut self, error: &CallError) {
         self.is_reset = true;
         self.end.get_or_insert_with(|| Err(error.clone()));
         self.wake();
     }
+}
+
+fn put_cancel(out: &mut Vec<u8>, id: u32) {
+    frame::put(out, frame::RST_STREAM, 0, id, &(Code::Cancel as u32).to_be_bytes());
 }
 
 #[derive(Debug)]
@@ -198,7 +218,7 @@ impl Default for State {
 impl State {
     pub(super) fn establish(&mut self) {
         self.out.extend_from_slice(PREFACE);
-        let settings = [(frame::ENABLE_PUSH, 0), (frame::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES)];
+        let settings = [(frame::ENABLE_PUSH, 0), (frame::INITIAL_WINDOW_SIZE, NARROW_WINDOW_BYTES as u32)];
         let settings = settings.map(|(name, value)| [&name.to_be_bytes()[..], &value.to_be_bytes()].concat());
         frame::put(&mut self.out, frame::SETTINGS, 0, 0, &settings.concat());
         frame::put(
@@ -361,12 +381,23 @@ impl State {
         let stream = self.streams.get_mut(&id)?;
         let (Some(head), Some(Ok(Some(trailers)))) = (&stream.head, &stream.end) else { return None };
         let is_plain = head.status == StatusCode::OK && head.others.is_none() && trailers.others.is_none();
-        if !is_plain || !trailers.is_success || stream.chunks.len() != 1 || stream.used_bytes > bytes_max {
+        if !is_plain
+            || !trailers.is_success
+            || stream.chunks.len() != 1
+            || stream.window.unread_bytes() > bytes_max
+        {
             return None;
         }
         let body = stream.chunks.pop_front();
         self.forget(id);
         body.map(Bytes::from)
+    }
+
+    pub(super) fn set_allowance(&mut self, id: u32, allowance: Box<dyn Allowance>) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.window.set_allowance(allowance);
+            stream.charge(id, &mut self.out);
+        }
     }
 
     /// Returns the response's headers, and whether they are all of it. The stream is then forgotten.
@@ -391,16 +422,11 @@ impl State {
     ) -> Poll<Option<Result<BodyFrame<Bytes>, CallError>>> {
         let Some(stream) = self.streams.get_mut(&id) else { return Poll::Ready(None) };
         if let Some(chunk) = stream.chunks.pop_front() {
-            stream.read_bytes += chunk.len();
-            if stream.end.is_none() && stream.read_bytes >= STREAM_WINDOW_BYTES as usize / 4 {
-                frame::put(
-                    &mut self.out,
-                    frame::WINDOW_UPDATE,
-                    0,
-                    id,
-                    &(stream.read_bytes as u32).to_be_bytes(),
-                );
-                stream.used_bytes -= std::mem::take(&mut stream.read_bytes);
+            stream.window.read(chunk.len());
+            if stream.end.is_none()
+                && let Some(bytes) = stream.window.refill()
+            {
+                frame::put(&mut self.out, frame::WINDOW_UPDATE, 0, id, &bytes.to_be_bytes());
             }
             return Poll::Ready(Some(Ok(BodyFrame::data(chunk.into()))));
         }
@@ -412,10 +438,8 @@ impl State {
 
     /// Removes a stream, and resets it unless both sides have closed it.
     pub(super) fn forget(&mut self, id: u32) {
-        let is_open =
-            |stream: Stream| !(stream.is_reset || (stream.is_request_complete && stream.end.is_some()));
-        if self.streams.remove(&id).is_some_and(is_open) {
-            frame::put(&mut self.out, frame::RST_STREAM, 0, id, &(Code::Cancel as u32).to_be_bytes());
+        if self.streams.remove(&id).is_some_and(|stream| stream.is_open()) {
+            put_cancel(&mut self.out, id);
         }
     }
 }
@@ -540,9 +564,7 @@ impl State {
         let Some(stream) = self.streams.get_mut(&frame.stream).filter(|it| it.end.is_none()) else {
             return Ok(());
         };
-        stream.used_bytes += frame.payload.len();
-        stream.read_bytes += frame.payload.len() - data.len();
-        if !stream.has_head || stream.used_bytes > STREAM_WINDOW_BYTES as usize {
+        if !stream.has_head || !stream.window.receive(data.len(), frame.payload.len() - data.len()) {
             return Err(Fault(Code::FlowControl, "data precedes its headers, or exceeds its window"));
         }
         match stream.chunks.back_mut().filter(|chunk| chunk.len() + data.len() <= CHUNK_BYTES_MAX) {
@@ -550,6 +572,7 @@ impl State {
             None => stream.chunks.extend((!data.is_empty()).then(|| data.to_vec())),
         }
         stream.end = frame.has(END_STREAM).then_some(Ok(None));
+        stream.charge(frame.stream, &mut self.out);
         stream.wake();
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! The client, against this crate's server and against another implementation of HTTP/2.
 
 use std::convert::Infallible;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use futures_util::stream::{self, StreamExt as _};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
-use pontoon_http2::internal::{Client, EncodedHead, STREAM_WINDOW_BYTES};
+use pontoon_http2::internal::{Allowance, Client, EncodedHead, NARROW_WINDOW_BYTES, WIDE_WINDOW_BYTES};
 use tokio::io::DuplexStream;
 
 use crate::server::{MESSAGE, Server, start};
@@ -45,7 +46,7 @@ async fn calls_of_any_size_are_echoed_with_their_headers_and_timeouts() {
         "/echo",
         &headers.into_iter().map(|(name, it)| (name.parse().unwrap(), it)).collect(),
     );
-    for (pipe_bytes, largest) in [(7, 100_000), (1 << 20, 3 * STREAM_WINDOW_BYTES as usize)] {
+    for (pipe_bytes, largest) in [(7, 100_000), (1 << 20, 3 * WIDE_WINDOW_BYTES)] {
         let (client, _server) = connect(pipe_bytes);
         let echo = async |bytes| {
             let timeout = HeaderValue::from(bytes);
@@ -90,6 +91,44 @@ async fn an_unread_response_delays_no_other_call_and_a_dropped_call_is_cancelled
     assert_eq!(server.seen.calls(), 0);
     drop(client);
     server.ended.await.unwrap().expect("the client closes an unused connection");
+}
+
+struct Limit {
+    held: Arc<AtomicUsize>,
+    bytes_max: usize,
+    widens: bool,
+}
+
+impl Allowance for Limit {
+    fn hold(&mut self, bytes: usize) -> bool {
+        self.held.store(bytes, Ordering::Relaxed);
+        bytes <= self.bytes_max
+    }
+
+    fn may_widen(&mut self) -> bool {
+        self.widens
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unread_response_takes_only_the_memory_that_it_is_allowed() {
+    let (client, server) = connect(1 << 16);
+    let read_once = async |bytes_max, widens| {
+        let held = Arc::<AtomicUsize>::default();
+        let mut reply = client.call(&head("/long"), None, body(0)).await.unwrap();
+        reply.set_allowance(Limit { held: Arc::clone(&held), bytes_max, widens });
+        settle().await;
+        let first = reply.frame().await.unwrap().unwrap().into_data().unwrap().len();
+        settle().await;
+        (first, held.load(Ordering::Relaxed), reply.collect().await.map(|rest| rest.to_bytes().len()))
+    };
+    for (widens, expected) in [(false, NARROW_WINDOW_BYTES), (true, (1 << 20) - NARROW_WINDOW_BYTES)] {
+        let (first, held, rest) = read_once(usize::MAX, widens).await;
+        assert_eq!((held, first + rest.unwrap()), (expected, 1 << 20));
+    }
+    assert!(read_once(2 * NARROW_WINDOW_BYTES, true).await.2.unwrap_err().is_over_allowance);
+    settle().await;
+    assert_eq!(server.seen.calls(), 0);
 }
 
 #[tokio::test(start_paused = true)]
