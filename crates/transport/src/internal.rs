@@ -96,3 +96,9 @@ pub fn is_unanswered(transport: &Transport, store: StoreId, wait: Duration) -> b
         lock(&peer.control.published).unanswered_since.is_some_and(|since| since.elapsed() > wait)
     })
 }
+
+/// Returns whether a probe of `store` was lost in the last seconds, or has probably waited for a retransmission.
+#[must_use]
+pub fn has_late_probes(transport: &Transport, store: StoreId) -> bool {
+    transport.shared.reports.has_late_probes(store)
+}

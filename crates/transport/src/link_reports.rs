@@ -23,6 +23,8 @@ const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
 /// A link loses many packets if this many of its last 16 sampled probes were retransmitted. It counts as lossy for [`LOSSY_FOR`].
 const RETRANSMISSIONS_MIN: u32 = 5;
 const LOSSY_FOR: Duration = Duration::from_secs(60);
+/// A late probe counts for this long. Until the samples show a lossy link, it is the only sign of one.
+const LATE_FOR: Duration = Duration::from_secs(10);
 /// The shortest interval between two samples, so that one busy moment does not count several times.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1500);
 /// A reported disk wait counts for this long. A disk whose syncs all take seconds reports a short wait whenever one has just begun.
@@ -87,11 +89,14 @@ struct Loss {
     late: u16,
     sampled_at: Option<Instant>,
     lossy_until: Option<Instant>,
+    /// The time of the last late probe, whether it was sampled or not.
+    late_at: Option<Instant>,
 }
 
 impl Loss {
     /// Records a probe. Returns whether it begins a new sample.
     fn note(&mut self, is_late: bool, now: Instant) -> bool {
+        self.late_at = if is_late { Some(now) } else { self.late_at };
         if self.sampled_at.is_some_and(|at| now < at + SAMPLE_INTERVAL) {
             return false;
         }
@@ -183,6 +188,16 @@ impl LinkReports {
         } else if let Some(sample) = samples.front_mut() {
             *sample = round_trip.min(*sample);
         }
+    }
+
+    /// Records a probe that got no response at all.
+    pub(crate) fn timed_out(&self, store: StoreId, now: Instant) {
+        self.lock().links.entry(store).or_default().loss.note(true, now);
+    }
+
+    pub(crate) fn has_late_probes(&self, store: StoreId) -> bool {
+        let late_at = self.lock().links.get(&store).and_then(|link| link.loss.late_at);
+        late_at.is_some_and(|at| at.elapsed() < LATE_FOR)
     }
 
     /// Records a changed report of `store` on its disk.
@@ -308,6 +323,19 @@ mod tests {
         assert_eq!(unsteady(), [true, false, false]);
         probe(&[], 2, 2000).await;
         assert_eq!(unsteady(), [false; 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_late_or_lost_probe_counts_for_a_while() {
+        let reports = LinkReports::default();
+        let late = || PEERS.map(|peer| reports.has_late_probes(peer));
+        [1, 150, 1].into_iter().for_each(|millis| reports.measured(PEERS[0], Duration::from_millis(millis)));
+        assert_eq!(late(), [false; 2]);
+        [250, 1].into_iter().for_each(|millis| reports.measured(PEERS[0], Duration::from_millis(millis)));
+        reports.timed_out(PEERS[1], Instant::now());
+        assert_eq!(late(), [true; 2]);
+        tokio::time::sleep(LATE_FOR).await;
+        assert_eq!(late(), [false; 2]);
     }
 
     #[test]

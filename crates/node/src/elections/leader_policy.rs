@@ -124,7 +124,13 @@ pub(crate) fn choose(leader: &Candidate, others: &[Candidate], trusts_latencies:
     if !is_quorum(1 + others.iter().filter(|other| other.can_vote()).count()) {
         return Choice::Stay(None);
     }
-    let available = || others.iter().filter(|other| other.may_take_over && other.can_vote());
+    // A store with late probes may lose many packets, and would soon lose the leadership again. It takes over only from a leader
+    // that must leave, and only if no other store can.
+    let is_willing = |other: &&Candidate| other.may_take_over && other.can_vote();
+    let must_leave = leader.is_draining || leader.health.has_slow_disk || leader.health.is_unsteady;
+    let accepts_late = must_leave && others.iter().filter(is_willing).all(|it| it.health.has_late_probes);
+    let available =
+        || others.iter().filter(is_willing).filter(|other| accepts_late || !other.health.has_late_probes);
     let Some(fewest) = available().map(Candidate::faults).min() else { return Choice::Stay(None) };
     let fault_between = |a: [bool; 4], b: [bool; 4]| (0..4).find(|n| a[*n] != b[*n]).map(|n| FAULTS[n]);
     if leader.faults() < fewest {

@@ -11,6 +11,7 @@ use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_transport::internal::probe;
 use tokio::sync::watch;
 
 use self::view::View;
@@ -79,6 +80,10 @@ impl Pacing {
         self.balanced_at = Some(now);
         let is_uneven =
             view.is_uneven() && movable(node, registry, view, |it| it == Reason::Balance).next().is_some();
+        if is_uneven {
+            // An idle link has too few probes to show within `IMBALANCE_MIN` that it loses packets.
+            registry.stores.values().for_each(|store| probe(node.transport(), store.id()));
+        }
         self.uneven_since = is_uneven.then(|| self.uneven_since.unwrap_or(now));
         if self.uneven_since.is_none_or(|since| now < since + IMBALANCE_MIN) {
             return Moves::new();

@@ -49,6 +49,8 @@ pub struct StoreHealth {
     pub has_slow_disk: bool,
     /// Whether its disk or links have failed repeatedly in the last minutes, or its links lose many packets.
     pub is_unsteady: bool,
+    /// Whether a probe of it was late or lost in the last seconds. It takes longer to find that a link loses many packets.
+    pub has_late_probes: bool,
 }
 
 impl StoreHealth {
@@ -60,6 +62,7 @@ impl StoreHealth {
             disk_wait,
             has_slow_disk: disk_wait >= SLOW_DISK_WAIT,
             is_unsteady: links::is_unsteady(transport, store),
+            has_late_probes: links::has_late_probes(transport, store),
         }
     }
 
@@ -70,6 +73,7 @@ impl StoreHealth {
             disk_wait: reported_disk_wait(log),
             has_slow_disk: log.slow_sync_micros() > 0,
             is_unsteady: links::is_unsteady(transport, own),
+            has_late_probes: false,
         }
     }
 

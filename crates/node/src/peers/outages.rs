@@ -1,7 +1,7 @@
 //! Finds this store's replicas that cannot serve, and reports them to all peers. The server and a managed store both run it.
 //!
 //! An idle link is probed only every few seconds. While a request waits or a replica has no leader, the links are probed more
-//! often, so that a partition shows within about 1.5 s.
+//! often, so that a partition shows within about 1.5 s. So is a link with late probes, until it is clear whether it loses packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -124,10 +124,13 @@ pub async fn report_outages(node: Node, registry: watch::Receiver<Arc<Registry>>
         let is_new = |since: Instant| now < since + ALERT_DURATION;
         let is_waiting = load.proposals + load.reads > 0
             || suspects.values().any(|suspect| suspect.leaderless_since.is_some_and(is_new));
-        if rounds > 0 || (is_waiting && now >= probed_at + PROBE_INTERVAL) {
-            health.iter().for_each(|(store, _)| links::probe(transport, *store));
-            (probed_at, rounds) = (now, rounds.saturating_sub(1));
+        let is_due = now >= probed_at + PROBE_INTERVAL;
+        let needs_probe = |it: &StoreHealth| rounds > 0 || (is_due && (is_waiting || it.has_late_probes));
+        for (store, _) in health.iter().filter(|(_, it)| needs_probe(it)) {
+            links::probe(transport, *store);
+            probed_at = now;
         }
+        rounds = rounds.saturating_sub(1);
         if changes != known.1 || health.iter().any(|(_, it)| it.has_hanging_disk()) {
             alerts.changes.send_replace(());
         }

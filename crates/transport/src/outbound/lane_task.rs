@@ -433,6 +433,9 @@ impl Driver {
         self.report();
         if self.lane.lane == Lane::Control {
             self.shared.reports.broke(self.lane.store, Instant::now());
+            if kind == LinkErrorKind::Silent {
+                self.shared.reports.timed_out(self.lane.store, Instant::now());
+            }
             self.reports_refusal = true;
             self.shared.inbound.link_down(self.lane.store, false);
         }

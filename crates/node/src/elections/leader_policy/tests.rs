@@ -146,3 +146,16 @@ fn leaders_come_to_rest_in_random_clusters() {
         settle(&mut sites, &mut (0..100).map(group).collect::<Vec<_>>());
     }
 }
+
+#[test]
+fn a_store_with_late_probes_takes_over_only_as_the_last_resort() {
+    let mut stores = stores(3);
+    (stores[0].leads, stores[2].leads) = (30, 30);
+    assert_eq!(choice(&stores, 0, SETTLED), Move(Reason::Balance, vec![1]));
+    stores[1].health.has_late_probes = true;
+    assert_eq!(choice(&stores, 0, SETTLED), Stay(None));
+    stores[0].is_draining = true;
+    assert_eq!(choice(&stores, 0, SETTLED), Move(Reason::Drain, vec![2]));
+    stores[2].health.has_late_probes = true;
+    assert_eq!(choice(&stores, 0, SETTLED), Move(Reason::Drain, vec![1, 2]));
+}
