@@ -2,7 +2,7 @@
 
 use pontoon_cluster::internal::wait_until;
 use pontoon_cluster::maintenance::{Stop, Verdict, check_stop};
-use pontoon_cluster::{observed, reached};
+use pontoon_cluster::observed;
 use pontoon_kv::pending;
 use pontoon_node::internal::reported_leads;
 use pontoon_node::meta::internal::Wait;
@@ -29,8 +29,10 @@ impl AdminService {
     /// Returns the number of groups that a store leads, as it last reported on its link; 0 if it is down.
     fn leaders_on(&self, store: u64) -> u64 {
         let links = self.node.transport().links();
-        let reported =
-            reported_leads(&links).get(&store).copied().filter(|_| reached(&links).contains(&store));
+        let reported = reported_leads(&links)
+            .get(&store)
+            .copied()
+            .filter(|_| observed(&self.node).alive.contains(&store));
         (if store == self.header.store.0 { self.node.groups_led() } else { reported.unwrap_or(0) }) as u64
     }
 

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_cluster::answers;
 use pontoon_gateway::{Relay, StoreChannel};
-use pontoon_node::internal::{Candidate, is_alert, ranked_stores, replica_health};
+use pontoon_node::internal::{Candidate, connected_peers, is_alert, ranked_stores, replica_health};
 use pontoon_node::meta::GroupRecord;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
@@ -40,11 +39,6 @@ impl AdminService {
     /// Returns whether the registry assigns no replica of the group to this store.
     pub(crate) fn is_remote(&self, record: &GroupRecord) -> bool {
         record.on(self.header.store.0).is_none()
-    }
-
-    /// Returns the other stores that respond on their links.
-    fn responsive(&self) -> BTreeSet<u64> {
-        self.node.transport().links().iter().filter(|link| answers(link)).map(|link| link.store.0).collect()
     }
 
     /// Returns the other stores with a voter of the group, best first.
@@ -156,7 +150,7 @@ impl AdminService {
             return Positions::new();
         }
         let stores: BTreeSet<_> = remote.values().flat_map(|it| it.voters()).map(|it| it.store).collect();
-        let stores = &stores & &self.responsive();
+        let stores = &stores & &connected_peers(&self.node);
         let only = remote.values().next().copied().filter(|_| remote.len() == 1);
         let reports = join_all(stores.iter().map(|store| self.positions_at(*store, only))).await;
         let mut positions = Positions::new();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pontoon_cluster::{fatal_errors, reached, restart};
+use pontoon_cluster::{fatal_errors, observed, restart};
 use pontoon_gateway::{Caller, Relay};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreState};
 use pontoon_proto::v1 as api;
@@ -67,7 +67,7 @@ impl AdminService {
     pub(super) fn cluster_status(&self, remote: &Positions) -> api::ClusterStatus {
         let registry = self.registry();
         let links = self.node.transport().links();
-        let (reached, leads) = (reached(&links), pontoon_node::internal::reported_leads(&links));
+        let (reached, leads) = (observed(&self.node).alive, pontoon_node::internal::reported_leads(&links));
         let mut groups = Vec::new();
         for record in registry.all_groups() {
             let replicas = record.replicas.iter().map(|r| r.store).collect();
@@ -106,7 +106,7 @@ impl AdminService {
                     leads.get(&store.store).copied().filter(|_| reached.contains(&store.store)).unwrap_or(0),
                 ) as u64,
                 replicas: groups.iter().filter(|g| g.replicas.contains(&store.store)).count() as u64,
-                alive: store.store == self.header.store.0 || reached.contains(&store.store),
+                alive: reached.contains(&store.store),
                 fenced,
                 zone: registry.sites.zone(store.store).to_owned(),
                 draining: registry.sites.is_draining(store.store),

@@ -66,7 +66,6 @@ pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspac
 pub use net::address_book::{AddressBook, alternate_addresses};
 pub use net::advertise::advertised_address;
 pub use net::hosts;
-pub use net::liveness::{answers, reached};
 pub use operator_token::OperatorToken;
 #[doc(inline)]
 pub use pontoon_platform::internal::now_ms;

@@ -9,7 +9,8 @@ use crate::node::Node;
 pub use pontoon_transport::internal::Contact;
 
 pub use crate::elections::placement::{place_leaders, reported_leads, why_it_leads};
-pub use crate::peers::health::{StoreHealth, test_disk};
+pub use crate::peers::health::{HANGING_DISK_WAIT, StoreHealth, test_disk};
+pub use crate::peers::liveness::{alive_stores, connected_peers, peers_where};
 pub use crate::peers::outages::report_outages;
 pub use crate::peers::ranking::{Candidate, ranked_stores};
 pub use crate::peers::replicas::{Condition, ReplicaHealth};

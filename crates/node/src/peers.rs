@@ -5,6 +5,7 @@ pub(crate) mod features;
 pub(crate) mod health;
 pub(crate) mod inbound;
 pub(crate) mod link_timers;
+pub(crate) mod liveness;
 pub(crate) mod origins;
 pub(crate) mod outages;
 pub(crate) mod ranking;

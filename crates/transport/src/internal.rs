@@ -102,3 +102,16 @@ pub fn is_unanswered(transport: &Transport, store: StoreId, wait: Duration) -> b
 pub fn has_late_probes(transport: &Transport, store: StoreId) -> bool {
     transport.shared.reports.has_late_probes(store)
 }
+
+/// Returns the stores that this one dials, in no particular order.
+#[must_use]
+pub fn peers(transport: &Transport) -> Vec<StoreId> {
+    transport.shared.peers.read().unwrap_or_else(std::sync::PoisonError::into_inner).keys().copied().collect()
+}
+
+/// Returns whether the control connection to `store` is up. An inbound connection says nothing: it stays open while the peer's
+/// process is suspended, and until the kernel times out if the peer's machine is gone.
+#[must_use]
+pub fn is_connected(transport: &Transport, store: StoreId) -> bool {
+    transport.shared.peer(store).is_some_and(|peer| lock(&peer.control.published).connected)
+}

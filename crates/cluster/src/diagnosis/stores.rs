@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pontoon_node::internal::HANGING_DISK_WAIT;
 use pontoon_proto::v1::{
     CertificateHealth, CpuTimes, DiskHealth, FollowingBackup, Latency, StoreHealth, Usage,
 };
@@ -13,8 +14,6 @@ use super::{Problem, Severity, damage};
 use crate::placement::nearly_full_below;
 use crate::process::build_info::BuildInfo;
 
-/// A sync that takes this long counts as hanging, and causes leadership transfers.
-const SYNC_HANGS_MS: u64 = 1000;
 /// A disk with this p99 sync latency counts as slow. Writes wait for followers' syncs too, so every client notices it.
 const SYNC_SLOW_US: u64 = 100_000;
 /// The minimum number of disk syncs in the last minute for a store's sync latency to be meaningful.
@@ -66,7 +65,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
 /// Returns whether a store's disk hangs: a sync has been pending for longer than a leader may be
 /// unresponsive.
 pub(super) fn hangs(disk: &DiskHealth) -> bool {
-    disk.sync_pending_ms >= SYNC_HANGS_MS
+    u128::from(disk.sync_pending_ms) >= HANGING_DISK_WAIT.as_millis()
 }
 
 fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &mut Vec<Problem>) {

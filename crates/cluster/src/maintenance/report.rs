@@ -4,16 +4,18 @@ use std::path::Path;
 
 use pontoon_kv::Engine;
 use pontoon_node::Node;
+use pontoon_node::internal::peers_where;
 use pontoon_node::meta::{Registry, StoreState};
 use pontoon_proto::v1::{DiskHealth, Lag, StoreHealth};
 use pontoon_storage::Space;
 
-use crate::net::liveness::reached;
 use crate::supervision::fatal_errors;
 
 /// Reports this store's links, disk, lagging followers and failed replicas. The caller adds its readiness and its certificates.
 pub async fn report(node: &Node, engine: &Engine, registry: &Registry, log_dir: &Path) -> StoreHealth {
-    let (own, log, reached) = (node.store().0, node.log(), reached(&node.transport().links()));
+    let (own, log) = (node.store().0, node.log());
+    // A stop needs the other stores to write, so a hanging disk counts even if all disks hang.
+    let reached = peers_where(node, |health| !health.is_disconnected && !health.has_hanging_disk());
     let members = registry.stores.values().filter(|it| it.state() == StoreState::Member && it.store != own);
     let lags = node.lags().await.into_iter().map(|(store, lag)| Lag {
         store: store.0,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_node::Node;
-use pontoon_node::internal::{place_leaders, report_outages};
+use pontoon_node::internal::{alive_stores, place_leaders, report_outages};
 use pontoon_node::meta::{Observed, Registry, plan_rebuilding};
 pub use pontoon_node::mover::is_settled;
 use pontoon_node::mover::{Mover, StepThrottle, is_busy};
@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::membership::change_detector::ChangeDetector;
 use crate::membership::purge::PurgeClock;
-use crate::net::liveness::reached;
 use crate::placement::Downtime;
 
 /// The polling interval while the cluster is idle.
@@ -86,10 +85,8 @@ impl Members {
     }
 }
 
-/// Returns the stores that this one can reach, including itself.
+/// Returns the stores on which placement can count, including this one.
 #[must_use]
 pub fn observed(node: &Node) -> Observed {
-    let mut alive = reached(&node.transport().links());
-    alive.insert(node.store().0);
-    Observed { alive, now_ms: now_ms() }
+    Observed { alive: alive_stores(node), now_ms: now_ms() }
 }

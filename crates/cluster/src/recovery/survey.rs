@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_node::Node;
-use pontoon_node::internal::recovery::left_in;
+use pontoon_node::internal::{connected_peers, recovery::left_in};
 use pontoon_node::recovery::Left;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::peer::v1::survivor_client::SurvivorClient;
@@ -14,7 +14,6 @@ use pontoon_proto::peer::v1::{self as pb, SurveyReply, SurveyRequest, SurveyedRe
 use pontoon_raft_core::types::{Configuration, GroupId, HardState, LogIndex, ReplicaId, StoreId, Term};
 use tonic::{Request, Response, Status};
 
-use crate::net::liveness::answers;
 use crate::net::rpc::check_cluster;
 use crate::replicas::force::FollowedRecovery;
 
@@ -94,8 +93,7 @@ impl Survivor for Surveyor {
                 in_doubt: status.map_or(in_doubt, |status| status.core.in_doubt),
                 is_stateless: stateless.binary_search(&group).is_ok(),
             });
-        let linked =
-            node.transport().links().iter().filter(|link| answers(link)).map(|link| link.store.0).collect();
+        let linked = connected_peers(node).into_iter().collect();
         Ok(Response::new(SurveyReply { followed, linked, in_doubt, replicas: replicas.collect() }))
     }
 }

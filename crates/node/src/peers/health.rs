@@ -1,4 +1,4 @@
-//! The health of each store, as this store sees it. Forwarding, the leader policy and readiness all read it.
+//! The health of each store, as this store sees it. Forwarding, the leader policy, placement and readiness all read it.
 //!
 //! Work leaves a store only for one that is clearly better off. When all disks stall together, as on shared storage, no store is
 //! better, and nothing moves.
@@ -11,7 +11,7 @@ use pontoon_transport::Transport;
 use pontoon_transport::internal::{self as links, Contact};
 
 /// A disk hangs if a sync takes longer than this.
-const HANGING_DISK_WAIT: Duration = Duration::from_secs(1);
+pub const HANGING_DISK_WAIT: Duration = Duration::from_secs(1);
 /// A peer's disk is slow if it reports a wait of at least this long. It is the log store's threshold for a slow sync.
 const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
 /// A slow disk is reported with at most this wait, so that it does not count as hanging.
@@ -41,6 +41,8 @@ pub fn test_disk(log: &LogStore) {
 pub struct StoreHealth {
     /// The state of this store's link to it.
     pub contact: Contact,
+    /// Whether that link is down. A silent store's link stays up for a few seconds.
+    pub is_disconnected: bool,
     /// Whether it has been silent for the whole timeout of a probe.
     pub has_timed_out: bool,
     /// The time for which it waits for its disk. For a peer, this is the longest wait of the last seconds.
@@ -55,9 +57,10 @@ pub struct StoreHealth {
 
 impl StoreHealth {
     pub(crate) fn of_peer(transport: &Transport, store: StoreId) -> Self {
-        let disk_wait = links::disk_wait(transport, store);
+        let (contact, disk_wait) = (links::contact(transport, store), links::disk_wait(transport, store));
         Self {
-            contact: links::contact(transport, store),
+            contact,
+            is_disconnected: contact != Contact::Responsive && !links::is_connected(transport, store),
             has_timed_out: links::has_timed_out(transport, store),
             disk_wait,
             has_slow_disk: disk_wait >= SLOW_DISK_WAIT,
@@ -69,6 +72,7 @@ impl StoreHealth {
     pub(crate) fn of_own(transport: &Transport, log: &LogStore, own: StoreId) -> Self {
         Self {
             contact: Contact::Responsive,
+            is_disconnected: false,
             has_timed_out: false,
             disk_wait: reported_disk_wait(log),
             has_slow_disk: log.slow_sync_micros() > 0,
@@ -93,6 +97,15 @@ impl StoreHealth {
     #[must_use]
     pub fn has_better_disk_than(&self, wait: Duration) -> bool {
         self.is_responsive() && self.disk_wait < wait / BETTER_DISK_FACTOR
+    }
+
+    /// Returns whether the store can take a replica or another lasting duty: it is connected, and its disk does not hang while
+    /// that of one of `all` stores is clearly better. A late probe alone does not change the answer.
+    #[must_use]
+    pub fn can_take_replica(&self, all: &[Self]) -> bool {
+        let is_outdone =
+            self.has_hanging_disk() && all.iter().any(|it| it.has_better_disk_than(self.disk_wait));
+        !self.is_disconnected && !is_outdone
     }
 
     /// Returns whether calls should leave this store for `other`.
@@ -124,6 +137,21 @@ mod tests {
             (silent, silent, false),
         ] {
             assert_eq!(store.is_worse_than(&other), is_worse, "{store:?} {other:?}");
+        }
+    }
+
+    #[test]
+    fn a_store_takes_replicas_unless_it_is_disconnected_or_only_its_disk_hangs() {
+        let disk =
+            |millis| StoreHealth { disk_wait: Duration::from_millis(millis), ..StoreHealth::default() };
+        let late = StoreHealth { contact: Contact::Silent, ..disk(0) };
+        let down = StoreHealth { is_disconnected: true, ..late };
+        for (all, expected) in [
+            ([disk(0), disk(500), disk(3000)], [true, true, false]),
+            ([disk(1500), disk(2000), down], [true, true, false]),
+            ([disk(0), late, down], [true, true, false]),
+        ] {
+            assert_eq!(all.map(|store| store.can_take_replica(&all)), expected, "{all:?}");
         }
     }
 }

@@ -30,6 +30,7 @@ use crate::meta::meta_command::{Change, DeleteGroup};
 use crate::meta::{META_GROUP, MetaReply, Observed, Registry, StoreRecord, StoreState};
 use crate::mover::change_registry;
 use crate::node::Node;
+use crate::peers::liveness::alive_stores;
 
 /// A request is retried for this many proposal timeouts.
 const RETRY_TIMEOUTS: u32 = 4;
@@ -85,15 +86,6 @@ impl std::fmt::Debug for Managed {
     }
 }
 
-/// Returns the peers whose control connections are up.
-pub(super) fn connected(node: &Node) -> BTreeSet<StoreId> {
-    let links = node.transport().links().into_iter();
-    links
-        .filter(|it| it.connected && it.direction == Direction::Outbound && it.lane == Lane::Control)
-        .map(|it| it.store)
-        .collect()
-}
-
 /// Formats the intent to remove `old` once a new store has joined. It is kept in the new store's client address, which
 /// a managed store has no other use for.
 pub(super) fn replacement_of(old: u64) -> String {
@@ -115,8 +107,7 @@ impl Managed {
     }
 
     pub(super) fn observed(&self) -> Observed {
-        let alive = connected(&self.node).into_iter().chain([self.node.store()]);
-        Observed { alive: alive.map(|store| store.0).collect(), now_ms: 0 }
+        Observed { alive: alive_stores(&self.node), now_ms: 0 }
     }
 
     /// Returns the state type with the longest prefix of `name`, and that prefix.

@@ -10,8 +10,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
 use super::Store;
-use super::managed::connected;
 use crate::node::Node;
+use crate::peers::liveness::connected_peers;
 
 /// The histograms' bucket bounds, as powers of two in microseconds: 64 µs to 17 s.
 const BUCKETS: std::ops::RangeInclusive<u32> = 6..=24;
@@ -47,7 +47,7 @@ impl Collector for Metrics {
                 "Committed entries that are not applied yet",
                 unapplied.sum::<u64>() as usize,
             ),
-            ("peers_connected", "Other stores that this one is connected to", connected(node).len()),
+            ("peers_connected", "Other stores that this one is connected to", connected_peers(node).len()),
             ("proposals_in_flight", "Proposals that wait for their outcome", node.load().proposals),
             ("store_failed", "1 if the log or a thread has failed", node.failed().is_some().into()),
         ];

@@ -7,10 +7,10 @@ use pontoon_raft_core::types::{GroupId, StoreId, Term};
 use tokio::sync::watch;
 
 use super::Store;
-use super::managed::connected;
 use crate::error::ReplicaProblem;
 use crate::meta::META_GROUP;
 use crate::node::Node;
+use crate::peers::liveness::connected_peers;
 
 /// The interval at which a watch checks the store for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -90,12 +90,12 @@ impl Watcher {
                 .or_else(|| problems.get(group).cloned());
             node.progress(*group).is_some()
         });
-        let connected = connected(node);
+        let connected = connected_peers(node);
         status.peers = node
             .transport()
             .links()
             .iter()
-            .map(|link| (link.store, connected.contains(&link.store)))
+            .map(|link| (link.store, connected.contains(&link.store.0)))
             .collect();
         status.peers.retain(|store, _| node.transport().peer_address(*store).is_some());
         let fenced = || {

@@ -7,13 +7,13 @@ use futures_util::future::join_all;
 use pontoon_kv::Engine;
 use pontoon_kv::repair::LostVersions;
 use pontoon_node::Node;
+use pontoon_node::internal::alive_stores;
 use pontoon_node::meta::Registry;
 use pontoon_proto::peer::v1::IntactStatesRequest;
 use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
 
 use super::Repairer;
-use crate::net::liveness::reached;
 
 /// The most groups in one request. It keeps the request below the peer listener's size limit.
 const GROUPS_PER_REQUEST_MAX: usize = 512;
@@ -47,7 +47,7 @@ impl Repairer {
         registry: &Registry,
         groups: BTreeSet<GroupId>,
     ) -> BTreeMap<GroupId, StoreId> {
-        let (reached, mut by_store) = (reached(&self.node.transport().links()), BTreeMap::<_, Vec<_>>::new());
+        let (reached, mut by_store) = (self.reached(), BTreeMap::<_, Vec<_>>::new());
         for record in groups.into_iter().filter_map(|group| registry.group(group)) {
             for voter in record.voters().filter(|voter| reached.contains(&voter.store)) {
                 by_store.entry(StoreId(voter.store)).or_default().push(record.id());
@@ -59,9 +59,15 @@ impl Repairer {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
+    fn reached(&self) -> BTreeSet<u64> {
+        let mut others = alive_stores(&self.node);
+        others.remove(&self.node.store().0);
+        others
+    }
+
     /// Returns the stores of a group's other voters that this store reaches.
     pub(super) fn reached_voters(&self, registry: &Registry, group: GroupId) -> Vec<StoreId> {
-        let reached = reached(&self.node.transport().links());
+        let reached = self.reached();
         let voters = registry.group(group).into_iter().flat_map(|record| record.voters());
         voters.filter(|voter| reached.contains(&voter.store)).map(|voter| StoreId(voter.store)).collect()
     }
