@@ -18,6 +18,7 @@ use pontoon_kv::internal::{Authorization, Ownership, propose_status};
 use pontoon_kv::log::{Append, AppendRefused, ENTRY_BYTES_MAX, LogEntry, LogState, decode_reply};
 use pontoon_kv::{EtcdError, outcome};
 use pontoon_node::ReadError;
+use pontoon_node::internal::is_outdone;
 use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord};
 use pontoon_proto::metadata::{LAST_ENTRY_ID, SINCE};
 use pontoon_proto::v1 as api;
@@ -206,7 +207,7 @@ impl AdminService {
     fn route_to_log<T>(&self, record: &GroupRecord, request: &Request<T>) -> Result<LogRoute, Status> {
         let others = || self.reached_voters(record, request).map(LogRoute::Elsewhere);
         match self.directory.log(record.id()) {
-            Some(log) if self.is_outdone(record, self.node.store()) => {
+            Some(log) if is_outdone(&self.node, record, self.node.store()) => {
                 Ok(others().unwrap_or(LogRoute::Here(log)))
             }
             Some(log) => Ok(LogRoute::Here(log)),

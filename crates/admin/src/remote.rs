@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_gateway::{Relay, StoreChannel};
-use pontoon_node::internal::{Candidate, connected_peers, is_alert, ranked_stores, replica_health};
+use pontoon_node::internal::{Candidate, connected_peers, ranked_stores, replica_health};
 use pontoon_node::meta::GroupRecord;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
@@ -81,18 +81,6 @@ impl AdminService {
         let channel = self.channel_to(self.reached_voters(record, request)?[0].0)?;
         self.relay.pass_on(request).await;
         Ok(channel)
-    }
-
-    /// Returns whether the replica of the group on `store`, which may be this one, should leave its calls to another one.
-    pub(crate) fn is_outdone(&self, record: &GroupRecord, store: StoreId) -> bool {
-        let own = self.node.store();
-        if store == own && !is_alert(&self.node) {
-            return false;
-        }
-        let health = replica_health(&self.node, record, store);
-        let mut voters =
-            record.voters().map(|voter| replica_health(&self.node, record, StoreId(voter.store)));
-        (store != own || !health.can_serve()) && voters.any(|other| health.is_worse_than(&other))
     }
 
     /// Returns the voters of these groups that cannot serve, although their stores respond.

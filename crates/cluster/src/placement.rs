@@ -16,6 +16,6 @@ mod readiness;
 pub mod rejoin;
 mod site;
 
-pub use catch_up::{CatchUp, probed_group};
+pub use catch_up::{CatchUp, forwards_probed_calls, probed_group};
 pub use downtime::Downtime;
 pub use site::{SiteReporter, nearly_full_below};

@@ -12,7 +12,7 @@ pub use crate::elections::placement::{place_leaders, reported_leads, why_it_lead
 pub use crate::peers::health::{HANGING_DISK_WAIT, StoreHealth, test_disk};
 pub use crate::peers::liveness::{alive_stores, connected_peers, peers_where};
 pub use crate::peers::outages::report_outages;
-pub use crate::peers::ranking::{Candidate, ranked_stores};
+pub use crate::peers::ranking::{Candidate, is_outdone, ranked_stores};
 pub use crate::peers::replicas::{Condition, ReplicaHealth};
 pub use crate::store::sample_query;
 pub use crate::unknown_command::UnknownCommand;
@@ -50,8 +50,9 @@ pub fn is_alert(node: &Node) -> bool {
     node.alerts().is_raised()
 }
 
-/// Subscribes to changes of the health of replicas, on any store.
+/// Subscribes to the changes after which a replica on `store`, which may be the node's own, may be worse off than another.
 #[must_use]
-pub fn health_changes(node: &Node) -> watch::Receiver<()> {
-    node.alerts().changes.subscribe()
+pub fn health_changes(node: &Node, store: StoreId) -> watch::Receiver<()> {
+    let alerts = node.alerts();
+    if store == node.store() { alerts.here.subscribe() } else { alerts.elsewhere.subscribe() }
 }

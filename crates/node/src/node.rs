@@ -22,8 +22,8 @@ use pontoon_platform::sync::Mutex;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, StoreId};
 use pontoon_raft_core::{GroupMap, ServerChangeDone};
 use pontoon_storage::LogStore;
-use pontoon_transport::Transport;
 use pontoon_transport::internal as links;
+use pontoon_transport::{FEATURE_VERSION_0_5, Transport};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinHandle;
@@ -201,10 +201,11 @@ impl Node {
     /// Returns the current health of the replica of `group` on `store`, which may be this one.
     pub(crate) fn replica_health(&self, group: &GroupRecord, store: StoreId) -> ReplicaHealth {
         let report = links::outages(self.transport(), store);
-        ReplicaHealth {
-            store: self.health_of(store),
-            condition: Condition::of(group, store, report.as_deref()),
+        let mut condition = Condition::of(group, store, report.as_deref());
+        if report.is_none() && self.inner.features.of(store).is_some_and(|it| it & FEATURE_VERSION_0_5 != 0) {
+            condition = condition.max(Condition::STARTING);
         }
+        ReplicaHealth { store: self.health_of(store), condition }
     }
 
     pub(crate) fn suspects(&self) -> &Suspects {

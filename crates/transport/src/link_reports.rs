@@ -214,7 +214,11 @@ impl LinkReports {
     }
 
     pub(crate) fn broke(&self, store: StoreId, now: Instant) {
-        self.lock().links.entry(store).or_default().breaks.note(now);
+        let mut state = self.lock();
+        let link = state.links.entry(store).or_default();
+        link.breaks.note(now);
+        // The next connection may lead to a new process.
+        link.report.outages = None;
     }
 
     pub(crate) fn note_disk_trouble(&self, now: Instant) {

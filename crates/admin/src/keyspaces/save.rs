@@ -12,6 +12,7 @@ use pontoon_kv::archive::{Cut, KeyspaceMark};
 use pontoon_kv::internal::{Departure, Ownership};
 use pontoon_kv::{Keyspace, outcome};
 use pontoon_measure::works::Work;
+use pontoon_node::internal::is_outdone;
 use pontoon_node::meta::{GroupKind, GroupRecord, OperatorRole};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::metadata::FORWARDED;
@@ -213,7 +214,7 @@ impl AdminService {
     fn voter(&self, record: &GroupRecord) -> Result<StoreId, Status> {
         let (own, best) = (self.node.store(), self.ranked_voters(record).first().map(|it| it.store));
         let votes = record.voters().any(|voter| voter.store == own.0);
-        let store = if votes && !self.is_outdone(record, own) { Some(own) } else { best };
+        let store = if votes && !is_outdone(&self.node, record, own) { Some(own) } else { best };
         store.ok_or_else(|| Status::unavailable(format!("{:?} has no voter yet; try again", record.name)))
     }
 

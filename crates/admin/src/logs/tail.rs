@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_gateway::Relay;
-use pontoon_node::internal::health_changes;
+use pontoon_node::internal::{health_changes, is_outdone};
 use pontoon_platform::task::in_order;
 use pontoon_proto::metadata::FENCED;
 use pontoon_proto::v1::{TailLogRequest, TailLogResponse};
@@ -53,7 +53,7 @@ impl AdminService {
         }
         let (metadata, caller, request) = request.into_parts();
         let (admin, pages) = (self.clone(), stream::empty().boxed());
-        let (store, health) = (self.node.store(), health_changes(&self.node));
+        let (store, health) = (self.node.store(), health_changes(&self.node, self.node.store()));
         let mut tail = ResumedTail { admin, metadata, caller, request, group: None, pages, store, health };
         let first = tail.attempt().await?;
         tail.group = tail.named_group();
@@ -79,6 +79,7 @@ impl ResumedTail {
                 Some(Ok(LogRoute::Elsewhere(stores))) => stores[0],
                 _ => admin.node.store(),
             };
+            self.health = health_changes(&admin.node, self.store);
             let opened = async {
                 let mut pages = admin.log_tail(request).await?.into_inner();
                 let first = pages.next().await.unwrap_or_else(|| Err(ended()))?;
@@ -136,7 +137,7 @@ impl ResumedTail {
 /// Completes when the replica of the log `name` on `store` should leave its streams to another one.
 async fn until_outdone(admin: &AdminService, name: &str, store: StoreId, health: &mut watch::Receiver<()>) {
     while in_order(health.changed()).await.is_ok() {
-        if admin.registry().group_named(name).is_some_and(|record| admin.is_outdone(record, store)) {
+        if admin.registry().group_named(name).is_some_and(|record| is_outdone(&admin.node, record, store)) {
             return;
         }
     }

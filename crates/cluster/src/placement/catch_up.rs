@@ -6,10 +6,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use pontoon_node::internal::{is_outdone, replica_health};
 use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, Registry};
 use pontoon_node::{Need, Node};
 use pontoon_platform::time::Instant;
-use pontoon_raft_core::types::GroupId;
+use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 
 use crate::membership::driver::observed;
@@ -35,6 +36,15 @@ const CONNECT_GRACE: Duration = Duration::from_secs(5);
 #[must_use]
 pub fn probed_group(node: &Node) -> GroupId {
     if node.leadership(DEFAULT_GROUP).is_some() { DEFAULT_GROUP } else { META_GROUP }
+}
+
+/// Returns whether this store's replica of the probed keyspace cannot serve, and its calls go to a replica that can.
+#[must_use]
+pub fn forwards_probed_calls(node: &Node, registry: &Registry) -> bool {
+    registry.group(DEFAULT_GROUP).filter(|_| probed_group(node) == DEFAULT_GROUP).is_some_and(|group| {
+        is_outdone(node, group, node.store())
+            && group.voters().any(|voter| replica_health(node, group, StoreId(voter.store)).can_serve())
+    })
 }
 
 /// The readiness check of a started store: a latch that opens once every local replica has applied what its
@@ -68,14 +78,14 @@ impl CatchUp {
         Self { positions: Some(positions), ..self }
     }
 
-    /// Checks that this store can serve requests: a quorum confirms a read of the probed group, or that group has lost its quorum
-    /// and others have not. A store fails it if its disk hangs while other stores' disks do not.
+    /// Checks that this store can serve requests: a quorum confirms a read of the probed group, another replica serves that group's
+    /// calls, or it has lost its quorum and others have not. A store fails it if its disk hangs while other stores' disks do not.
     ///
     /// # Errors
     /// Returns why no read is confirmed.
     pub async fn check_serving(&self) -> Result<(), String> {
         self.check_disk()?;
-        if self.is_in_partial_outage() {
+        if self.is_in_partial_outage() || self.forwards_probed_calls() {
             return Ok(());
         }
         self.node.read_barrier(probed_group(&self.node)).await.map(drop).map_err(|error| error.to_string())
@@ -93,6 +103,12 @@ impl CatchUp {
             return self.check_disk();
         }
         self.check_serving().await?;
+        // The catch-up would skip for good the replicas that have no leader yet.
+        if self.forwards_probed_calls() {
+            return Err(
+                "the replica of the keyspace default has no leader, or is still catching up".to_owned()
+            );
+        }
         self.check().await?;
         let registry = Arc::clone(&self.registry.borrow());
         match rebuilding(&registry, &observed(&self.node).alive) {
@@ -101,6 +117,10 @@ impl CatchUp {
             }
             _ => Ok(()),
         }
+    }
+
+    fn forwards_probed_calls(&self) -> bool {
+        forwards_probed_calls(&self.node, &self.registry.borrow())
     }
 
     /// Checks what a read does not show, because reads need no sync.

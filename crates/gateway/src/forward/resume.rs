@@ -181,7 +181,7 @@ pub(super) async fn serve(
         target: None,
         failures: Failures::new(),
         stalled_at: None,
-        health: health_changes(&shared.node),
+        health: health_changes(&shared.node, shared.node.store()),
         responses: Framer::default(),
         replay: None,
         shared,
@@ -221,9 +221,12 @@ impl Call {
         }
     }
 
+    fn store_of(&self, target: &Target) -> StoreId {
+        if let Target::Remote(store) = target { *store } else { self.shared.node.store() }
+    }
+
     fn health_of(&self, target: &Target) -> ReplicaHealth {
-        let store = if let Target::Remote(store) = target { *store } else { self.shared.node.store() };
-        self.shared.dispatcher.health(&self.name, store)
+        self.shared.dispatcher.health(&self.name, self.store_of(target))
     }
 
     /// Returns the replica for the next attempt of a call that has had none since `interrupted`. Waits while the keyspace's only
@@ -311,6 +314,7 @@ impl Call {
     }
 
     fn attempt(&mut self, target: Target) -> BoxFuture<'static, Response<Body>> {
+        self.health = health_changes(&self.shared.node, self.store_of(&target));
         // The best replica may be one that the call avoids for now.
         self.health.mark_changed();
         self.replay = self.requests.replay();

@@ -1,11 +1,14 @@
 //! The gRPC health service. It uses only local state, because asking other stores would keep an idle group awake.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use pontoon_cluster::placement::probed_group;
+use pontoon_cluster::placement::{forwards_probed_calls, probed_group};
 use pontoon_node::Node;
+use pontoon_node::meta::Registry;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -22,18 +25,21 @@ const SERVING_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which it checks any other store, which its client avoids meanwhile.
 const NOT_SERVING_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reports SERVING while the default keyspace has a leader and the disk works, and NOT_SERVING as soon as the store stops.
+/// Reports SERVING while the default keyspace's calls reach a replica with a leader and the disk works, and NOT_SERVING as soon as
+/// the store stops.
 #[derive(Clone, Debug)]
 pub(crate) struct GrpcHealth {
     pub(crate) node: Node,
+    pub(crate) registry: watch::Receiver<Arc<Registry>>,
     pub(crate) stages: Stages,
     pub(crate) stop: CancellationToken,
 }
 
 impl GrpcHealth {
     fn is_serving(&self) -> bool {
-        let Self { node, stages, stop } = self;
-        let has_leader = node.leadership(probed_group(node)).is_some_and(|(_, leader)| leader.is_some());
+        let Self { node, registry, stages, stop } = self;
+        let has_leader = node.leadership(probed_group(node)).is_some_and(|(_, leader)| leader.is_some())
+            || forwards_probed_calls(node, &registry.borrow());
         has_leader && stages.is_ready() && node.log().failed().is_none() && !stop.is_cancelled()
     }
 

@@ -432,7 +432,12 @@ impl ClientServer {
             calls: Arc::clone(&self.times.calls),
             limits: self.keyspace_metrics,
         };
-        let health = GrpcHealth { node: self.node.clone(), stages: self.stages.clone(), stop: stop.clone() };
+        let health = GrpcHealth {
+            node: self.node.clone(),
+            registry: self.registry.clone(),
+            stages: self.stages.clone(),
+            stop: stop.clone(),
+        };
         let bound = bound.map(|name| BoundKeyspace(name.into()));
         let services = self
             .services

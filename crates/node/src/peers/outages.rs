@@ -18,14 +18,16 @@ use crate::peers::health::StoreHealth;
 use crate::peers::suspects::Suspects;
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// The shortest pause between two rounds of probes that only test the links.
-const PROBE_INTERVAL: Duration = Duration::from_millis(400);
+/// The shortest pause between two rounds of probes that only test the links, and between two signals to all streams.
+const PAUSE_MIN: Duration = Duration::from_millis(400);
 /// A changed report is sent in this many rounds, because a link that has a probe in flight sends no other.
 const REPORT_ROUNDS: u8 = 3;
 /// A replica without a leader still counts as serving for this long, which covers an ordinary election.
 const LEADERLESS_MAX: Duration = Duration::from_millis(500);
 /// A replica is behind if it takes longer than this to apply what its leader has committed.
 const DELAY_MAX: Duration = Duration::from_secs(1);
+/// After a restart, a replica counts as behind until its leader has stated its commit index, but for at most this long.
+const RESTART_DOUBT_MAX: Duration = Duration::from_secs(3);
 /// The store stays alert for this long after a link has changed, because its replicas may then turn out to be behind.
 const ALERT_DURATION: Duration = Duration::from_secs(10);
 
@@ -76,32 +78,63 @@ impl Suspect {
     }
 }
 
-/// Checks the suspects, and returns the replicas that cannot serve.
-fn check(node: &Node, suspects: &mut BTreeMap<GroupId, Suspect>, now: Instant) -> BTreeMap<GroupId, Outage> {
-    for group in node.suspects().take() {
-        suspects.entry(group).or_default();
+/// The replicas of this store that may be unable to serve.
+#[derive(Debug)]
+struct Followed {
+    suspects: BTreeMap<GroupId, Suspect>,
+    /// The replicas that have heard from no leader since a restart, and the time at which they count as serving nevertheless.
+    restarted: (Vec<GroupId>, Instant),
+}
+
+impl Followed {
+    fn new(node: &Node) -> Self {
+        let groups = if node.identity().start > 1 { node.groups() } else { Vec::new() };
+        Self { suspects: BTreeMap::new(), restarted: (groups, Instant::now() + RESTART_DOUBT_MAX) }
     }
-    suspects.retain(|group, suspect| {
-        let Some(shared) = node.shared(*group) else { return false };
-        Suspects::rearm(&shared.standing);
-        let sample = Sample {
-            has_leader: shared.leader().is_some(),
-            leader_commit: shared.standing.leader_commit(),
-            applied: shared.applied(),
-            has_returned_late: shared.standing.take_late_return(),
-        };
-        suspect.update(sample, now)
-    });
-    let failed = node.vitals().stopped.borrow().clone();
-    let unable = suspects.iter().filter_map(|(group, suspect)| Some((*group, suspect.outage?)));
-    unable.chain(failed.into_iter().map(|group| (group, Outage::Failed))).collect()
+
+    /// Returns the replicas that cannot serve.
+    fn check(&mut self, node: &Node, now: Instant) -> BTreeMap<GroupId, Outage> {
+        let Self { suspects, restarted: (restarted, until) } = self;
+        restarted.retain(|group| {
+            let Some(shared) = node.shared(*group).filter(|_| now < *until) else { return false };
+            let is_informed = shared.standing.leader_commit().0 > 0 || shared.leader() == Some(node.store());
+            if is_informed {
+                suspects.entry(*group).or_default().outage = Some(Outage::Behind);
+            }
+            !is_informed
+        });
+        for group in node.suspects().take() {
+            suspects.entry(group).or_default();
+        }
+        suspects.retain(|group, suspect| {
+            let Some(shared) = node.shared(*group) else { return false };
+            Suspects::rearm(&shared.standing);
+            let sample = Sample {
+                has_leader: shared.leader().is_some(),
+                leader_commit: shared.standing.leader_commit(),
+                applied: shared.applied(),
+                has_returned_late: shared.standing.take_late_return(),
+            };
+            suspect.update(sample, now)
+        });
+        let mut outages: BTreeMap<_, _> = restarted.iter().map(|group| (*group, Outage::Behind)).collect();
+        outages.extend(suspects.iter().filter_map(|(group, suspect)| Some((*group, suspect.outage?))));
+        outages.extend(node.vitals().stopped.borrow().iter().map(|group| (*group, Outage::Failed)));
+        outages
+    }
+
+    /// Returns whether a replica has lost its leader recently.
+    fn seeks_leader(&self, now: Instant) -> bool {
+        self.suspects.values().any(|it| it.leaderless_since.is_some_and(|since| now < since + ALERT_DURATION))
+    }
 }
 
 /// Reports this store's outages, for ever.
 pub async fn report_outages(node: Node, registry: watch::Receiver<Arc<Registry>>) {
-    let (transport, alerts) = (node.transport(), node.alerts());
-    let (mut suspects, mut known) = (BTreeMap::new(), (BTreeSet::new(), 0));
-    let (mut links_changed_at, mut probed_at, mut rounds) = (Instant::now(), Instant::now(), 0);
+    let (transport, alerts, start) = (node.transport(), node.alerts(), Instant::now());
+    let (mut followed, mut was_unreached) = (Followed::new(&node), BTreeSet::new());
+    let (mut links_changed_at, mut probed_at, mut rounds) = (start, start, 0);
+    let (mut signalled_at, mut signalled_changes) = (start, 0);
     loop {
         let now = Instant::now();
         let stores: Vec<_> = registry.borrow().stores.values().map(StoreRecord::id).collect();
@@ -109,32 +142,35 @@ pub async fn report_outages(node: Node, registry: watch::Receiver<Arc<Registry>>
             stores.into_iter().map(|store| (store, node.health_of(store))).collect();
         let unreached: BTreeSet<_> =
             health.iter().filter(|(_, it)| !it.is_responsive()).map(|(store, _)| *store).collect();
-        if unreached != known.0 {
-            links_changed_at = now;
+        if unreached != was_unreached {
+            (links_changed_at, was_unreached) = (now, unreached.clone());
         }
-        let groups = check(&node, &mut suspects, now);
+        let groups = followed.check(&node, now);
         // A replica that reaches all stores but one has a quorum, if any replica of its group has.
-        let is_alert = !groups.is_empty() || unreached.len() > 1 || now < links_changed_at + ALERT_DURATION;
-        if links::set_outages(transport, Outages { unreached: unreached.clone(), groups }) {
+        let has_outages = !groups.is_empty() || unreached.len() > 1;
+        if links::set_outages(transport, Outages { unreached, groups }) {
             rounds = REPORT_ROUNDS;
         }
-        alerts.set_raised(is_alert);
+        alerts.set_raised(has_outages || now < links_changed_at + ALERT_DURATION);
 
-        let (load, changes) = (node.load(), links::outage_changes(transport));
-        let is_new = |since: Instant| now < since + ALERT_DURATION;
-        let is_waiting = load.proposals + load.reads > 0
-            || suspects.values().any(|suspect| suspect.leaderless_since.is_some_and(is_new));
-        let is_due = now >= probed_at + PROBE_INTERVAL;
+        let (load, is_due) = (node.load(), now >= probed_at + PAUSE_MIN);
+        let is_waiting = load.proposals + load.reads > 0 || followed.seeks_leader(now);
         let needs_probe = |it: &StoreHealth| rounds > 0 || (is_due && (is_waiting || it.has_late_probes));
         for (store, _) in health.iter().filter(|(_, it)| needs_probe(it)) {
             links::probe(transport, *store);
             probed_at = now;
         }
         rounds = rounds.saturating_sub(1);
-        if changes != known.1 || health.iter().any(|(_, it)| it.has_hanging_disk()) {
-            alerts.changes.send_replace(());
+
+        let changes = links::outage_changes(transport);
+        let has_news = changes != signalled_changes || health.iter().any(|(_, it)| it.has_hanging_disk());
+        if has_news && now >= signalled_at + PAUSE_MIN {
+            (signalled_at, signalled_changes) = (now, changes);
+            alerts.elsewhere.send_replace(());
+            if has_outages {
+                alerts.here.send_replace(());
+            }
         }
-        known = (unreached, changes);
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -58,6 +58,19 @@ pub fn ranked_stores(
     ranked(&candidates, connection)
 }
 
+/// Returns whether calls should leave the replica of `group` on `store`, which may be this one, for another voter.
+#[must_use]
+pub fn is_outdone(node: &Node, group: &GroupRecord, store: StoreId) -> bool {
+    let is_own = store == node.store();
+    if is_own && !node.alerts().is_raised() {
+        return false;
+    }
+    let health = node.replica_health(group, store);
+    let mut voters = group.voters().map(|voter| node.replica_health(group, StoreId(voter.store)));
+    // A store whose disk hangs sends its clients away instead.
+    !(is_own && health.can_serve()) && voters.any(|other| health.is_worse_than(&other))
+}
+
 /// Returns whether none of the `others` is of use, although a quorum of the group's `voters` may be running.
 fn needs_detour(others: &[Candidate], voters: usize) -> bool {
     let is_of_use =

@@ -32,6 +32,9 @@ pub enum Condition {
 }
 
 impl Condition {
+    /// The condition of the replicas on a store that is still opening them, and so has sent no report yet.
+    pub(crate) const STARTING: Self = Self::Behind;
+
     /// Derives the condition of `group` on `store` from that store's report.
     pub(crate) fn of(group: &GroupRecord, store: StoreId, report: Option<&Outages>) -> Self {
         let is_cut_off = report.is_some_and(|Outages { unreached, .. }| {

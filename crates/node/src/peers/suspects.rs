@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 use tokio::sync::watch;
 
-/// A replica that lacks more entries than this is far behind.
+/// A replica is followed once it has this many committed entries to apply.
 const LAG_MAX: u64 = 256;
 /// A follower asks for its leader's commit index after this many heartbeats without one.
 const UNINFORMED_HEARTBEATS_MAX: u8 = 3;
@@ -22,7 +22,7 @@ pub(crate) struct Standing {
     /// The commit index that a leader has last stated, or 0 if none has since the replica last had no leader.
     leader_commit: AtomicU64,
     uninformed_heartbeats: AtomicU8,
-    /// Whether the replica was far behind when it found its leader.
+    /// Whether the replica's log lacked more than [`LAG_MAX`] committed entries when it found its leader.
     has_returned_late: AtomicBool,
     /// Whether the replica is in [`Suspects`], which spares the shard its lock.
     is_suspect: AtomicBool,
@@ -96,8 +96,10 @@ impl Suspects {
 #[derive(Debug, Default)]
 pub(crate) struct Alerts {
     is_raised: AtomicBool,
-    /// Signals that the health of a replica on any store may have changed.
-    pub(crate) changes: watch::Sender<()>,
+    /// Signals that a replica on this store may have become worse off than another.
+    pub(crate) here: watch::Sender<()>,
+    /// Signals the same for the replicas on other stores.
+    pub(crate) elsewhere: watch::Sender<()>,
 }
 
 impl Alerts {

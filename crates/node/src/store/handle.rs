@@ -17,6 +17,7 @@ use super::replica::COMMAND_BYTES_MAX;
 use super::state_type::StateType;
 use super::wire::{Call, Inspected, Request};
 use crate::meta::ClusterVersion;
+use crate::peers::ranking::is_outdone;
 use crate::requests::work_class;
 
 /// A group of a managed cluster. Created by [`Store::create_group`](crate::Store::create_group) and
@@ -391,20 +392,10 @@ impl GroupHandle {
                 .group(self.0.id)
                 .ok_or_else(|| ClusterError::NoSuchGroup { name: self.0.name.clone() })?;
             let voters = || group.voters().map(|voter| StoreId(voter.store));
-            let is_outdone = |store: StoreId| {
-                let health = node.replica_health(group, store);
-                !health.can_serve()
-                    && voters().any(|it| health.is_worse_than(&node.replica_health(group, it)))
-            };
-            let keeps = |own: &StoreId| request.is_stale || !node.alerts().is_raised() || !is_outdone(*own);
-            let local = voters().find(|store| is_first && *store == node.store()).filter(keeps);
+            let is_fit = |store: &StoreId| request.is_stale || !is_outdone(node, group, *store);
+            let local = voters().find(|store| is_first && *store == node.store()).filter(is_fit);
             let first = cursor % voters().count().max(1);
-            let other = || {
-                voters()
-                    .skip(first)
-                    .chain(voters().take(first))
-                    .find(|store| request.is_stale || !is_outdone(*store))
-            };
+            let other = || voters().skip(first).chain(voters().take(first)).find(is_fit);
             local.or_else(other).unwrap_or_else(|| node.store())
         };
         let result = self.0.managed.send(store, Request { group: self.0.id.0, ..request }).await;

@@ -13,7 +13,6 @@ use pontoon_flow::Class;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 use pontoon_transport::calls::{CallService, Caller};
 use pontoon_transport::internal::check_release;
-use pontoon_transport::{Direction, Lane};
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -115,7 +115,7 @@ pub(super) fn frame(encoded: &[u8]) -> Result<usize, WireError> {
                 items += 1 + self::beats(beats, &mut columns)?;
             }
             // A report consists of lists of integers too.
-            (FRAME_OUTAGES, Value::Bytes(lists)) => _ = self::beats(lists, &mut columns)?,
+            (FRAME_OUTAGES, Value::Bytes(lists)) => _ = beats(lists, &mut columns)?,
             (FRAME_PROPOSALS | FRAME_REPLIES | FRAME_ADMITTED | FRAME_PIECES, _)
             | (FRAME_STATES_WANTED | FRAME_REPLICA_CHECKS, _) => items += 1,
             (FRAME_UNOBSERVED_GROUPS | FRAME_DECLINED_TRANSFERS, groups) => items += groups.numbers(),
