@@ -149,12 +149,12 @@ impl Cluster {
         }))
     }
 
-    pub async fn keyspaces(&self) -> Result<Vec<api::Keyspace>> {
-        Ok(self.admin.keyspaces().await?)
+    pub async fn keyspaces(&self) -> Result<api::ListKeyspacesResponse> {
+        Ok(call!(self.admin, AdminClient.list_keyspaces, api::ListKeyspacesRequest {})?)
     }
 
     pub async fn keyspace_names(&self) -> Result<Vec<String>> {
-        Ok(self.keyspaces().await?.into_iter().map(|keyspace| keyspace.name).collect())
+        Ok(self.admin.keyspaces().await?.into_iter().map(|keyspace| keyspace.name).collect())
     }
 
     /// Creates a private keyspace.

@@ -17,7 +17,7 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{self, Store};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Resource, ResourceExt as _};
-use pontoon_client::proto::v1::{Keyspace, StoreState, StoreSummary};
+use pontoon_client::proto::v1::{Keyspace, ListKeyspacesResponse, StoreState, StoreSummary};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -38,17 +38,25 @@ const UPDATE_PAUSE: Duration = Duration::from_millis(200);
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONCURRENT_UPDATES_MAX: usize = 16;
 
-/// The stores that hold each keyspace's replicas, by name. A store's value is whether it is up and stays in the cluster.
+/// The stores that hold each keyspace's replicas, by name. A store's value is whether it is up, stays in the cluster, and
+/// has a replica that can serve.
 type Placement = HashMap<String, BTreeMap<String, bool>>;
 
-fn placement(stores: &[StoreSummary], keyspaces: Vec<Keyspace>) -> Placement {
-    let holders = |replicas: &[u64]| {
-        let stores = stores.iter().filter(|store| replicas.contains(&store.store));
-        stores
-            .map(|it| (it.name.clone(), it.alive && !it.draining && it.state() == StoreState::Member))
-            .collect()
+/// Returns no placement if the reporting store reaches fewer than half of the stores, because it may be the one that is cut off.
+fn placement(stores: &[StoreSummary], list: ListKeyspacesResponse) -> Placement {
+    if 2 * stores.iter().filter(|store| store.alive).count() < stores.len() {
+        return Placement::new();
+    }
+    let unserving: BTreeSet<_> = list.unserving.iter().map(|it| (it.keyspace, it.store)).collect();
+    let holders = |keyspace: &Keyspace| {
+        let is_fit = |it: &StoreSummary| {
+            let stays = !it.draining && it.state() == StoreState::Member;
+            it.alive && stays && !unserving.contains(&(keyspace.id, it.store))
+        };
+        let stores = stores.iter().filter(|store| keyspace.replicas.contains(&store.store));
+        stores.map(|it| (it.name.clone(), is_fit(it))).collect()
     };
-    keyspaces.into_iter().map(|keyspace| (keyspace.name, holders(&keyspace.replicas))).collect()
+    list.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), holders(keyspace))).collect()
 }
 
 /// Returns the pods to which a keyspace's Service is narrowed. `None` if every pod has a replica, or no replica can take clients.
@@ -249,6 +257,8 @@ pub async fn run(shared: &Shared, selector: &BTreeMap<&str, &str>) {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_client::proto::v1::UnservingReplica;
+
     use super::*;
 
     fn pod(name: &str, is_ready: bool) -> Pod {
@@ -279,12 +289,18 @@ mod tests {
             store(4, "unready", false),
         ];
         let pods = [pod("a", true), pod("b", true), pod("draining", true), pod("unready", false)];
-        let chosen = |replicas: &[u64]| {
-            let placement =
-                placement(&stores, vec![Keyspace { replicas: replicas.into(), ..Keyspace::default() }]);
-            let pods = narrowed(&placement[""], &Vec::from_iter(&pods))?;
+        let chosen_by = |stores: &[StoreSummary], replicas: &[u64], unserving: &[u64]| {
+            let list = ListKeyspacesResponse {
+                keyspaces: vec![Keyspace { replicas: replicas.into(), ..Keyspace::default() }],
+                unserving: unserving.iter().map(|&store| UnservingReplica { keyspace: 0, store }).collect(),
+            };
+            let pods = narrowed(placement(stores, list).get("")?, &Vec::from_iter(&pods))?;
             Some(pods.into_iter().map(Pod::name_any).collect::<String>())
         };
+        let chosen = |replicas: &[u64]| chosen_by(&stores, replicas, &[]);
+        assert_eq!(chosen_by(&stores, &[1, 2, 3], &[1]).as_deref(), Some("b"));
+        let isolated = stores.clone().map(|it| StoreSummary { alive: it.store == 1, ..it });
+        assert_eq!(chosen_by(&isolated, &[1, 2, 3], &[]), None, "the reporting store is cut off");
         assert_eq!(chosen(&[1, 2, 3]).as_deref(), Some("ab"));
         assert_eq!(chosen(&[2, 3, 4]).as_deref(), Some("b"));
         assert_eq!(chosen(&[3, 4]), None, "no replica takes clients");

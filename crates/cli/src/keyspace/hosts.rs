@@ -1,4 +1,7 @@
 //! `pontoon keyspace hosts`: a hosts file that leads each keyspace's name to the stores with its replicas, which forward no calls.
+//!
+//! A store that is cut off takes all others for down. So the command asks every endpoint, and believes the one that reaches the most
+//! stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -9,8 +12,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::join_all;
-use pontoon_cluster::{HostPort, UsageError};
-use pontoon_proto::v1::{Keyspace, ListKeyspacesRequest, ListStoresRequest, StoreState, StoreSummary};
+use pontoon_cluster::{Endpoint, HostPort, UsageError};
+use pontoon_proto::v1::{
+    ListKeyspacesRequest, ListKeyspacesResponse, ListStoresRequest, StoreState, StoreSummary,
+};
 use serde::Serialize;
 
 use crate::Global;
@@ -50,21 +55,24 @@ struct Target {
 }
 
 impl Hosts {
-    /// Every store serves every keyspace. So a keyspace without a preferred store among its replicas gets all preferred stores.
-    fn new(domain: &str, keyspaces: &[Keyspace], targets: &BTreeMap<u64, Target>) -> Self {
+    /// Every store serves every keyspace. So a keyspace gets all preferred stores if none of them has a replica that can serve.
+    fn new(domain: &str, list: &ListKeyspacesResponse, targets: &BTreeMap<u64, Target>) -> Self {
+        let unserving: BTreeSet<_> = list.unserving.iter().map(|it| (it.keyspace, it.store)).collect();
         let mut hosts = BTreeMap::new();
-        for keyspace in keyspaces {
+        for keyspace in &list.keyspaces {
+            let serves = |store: &u64| {
+                keyspace.replicas.contains(store) && !unserving.contains(&(keyspace.id, *store))
+            };
             let addresses_where = |is_chosen: &dyn Fn(&u64, &Target) -> bool| {
                 let chosen = targets.iter().filter(|(store, target)| is_chosen(store, target));
                 let addresses: BTreeSet<_> =
                     chosen.flat_map(|(_, target)| &target.addresses).copied().collect();
                 (!addresses.is_empty()).then_some(addresses)
             };
-            let addresses =
-                addresses_where(&|store, target| target.is_preferred && keyspace.replicas.contains(store))
-                    .or_else(|| addresses_where(&|_, target| target.is_preferred))
-                    .or_else(|| addresses_where(&|_, _| true))
-                    .unwrap_or_default();
+            let addresses = addresses_where(&|store, target| target.is_preferred && serves(store))
+                .or_else(|| addresses_where(&|_, target| target.is_preferred))
+                .or_else(|| addresses_where(&|_, _| true))
+                .unwrap_or_default();
             let aliases = keyspace.settings.iter().flat_map(|settings| &settings.aliases).cloned();
             for name in aliases.chain([format!("{}.{domain}", keyspace.name)]) {
                 hosts.insert(name, addresses.clone());
@@ -118,13 +126,41 @@ async fn targets(stores: &[StoreSummary], timeout: Duration) -> anyhow::Result<B
     Ok(targets)
 }
 
+/// Returns how many stores of the cluster a store reaches, and how many there are.
+fn reach(stores: &[StoreSummary]) -> (usize, usize) {
+    let members =
+        || stores.iter().filter(|it| matches!(it.state(), StoreState::Member | StoreState::Leaving));
+    (members().filter(|store| store.alive).count(), members().count())
+}
+
+/// Returns the options for asking only the endpoint that reaches the most stores, and its list of stores.
+async fn best_connected(global: &Global) -> anyhow::Result<(Global, Vec<StoreSummary>)> {
+    let view = async |endpoint: &Endpoint| {
+        let global = Global { endpoints: vec![endpoint.clone()], ..global.clone() };
+        let list =
+            ask(&global, Retry::Always, async |admin| admin.list_stores(ListStoresRequest {}).await).await;
+        list.map(|list| (global, list.stores))
+    };
+    // Of equally good results, `max_by_key` returns the last.
+    let views = join_all(global.endpoints.iter().rev().map(view)).await.into_iter();
+    let best = views.max_by_key(|view| view.as_ref().ok().map(|(_, stores)| reach(stores).0));
+    let (global, stores) = best.context("--endpoints is empty")??;
+    let (reached, all) = reach(&stores);
+    if 2 * reached < all {
+        bail!(
+            "{} reaches only {reached} of the {all} stores, and no other endpoint reaches more; list further stores in --endpoints",
+            global.endpoints[0]
+        );
+    }
+    Ok((global, stores))
+}
+
 async fn read(domain: &str, global: &Global) -> anyhow::Result<Hosts> {
-    let stores =
-        ask(global, Retry::Always, async |admin| admin.list_stores(ListStoresRequest {}).await).await?;
-    let targets = targets(&stores.stores, global.timeout).await?;
-    let list =
-        ask(global, Retry::Always, async |admin| admin.list_keyspaces(ListKeyspacesRequest {}).await).await?;
-    Ok(Hosts::new(domain, &list.keyspaces, &targets))
+    let (global, stores) = best_connected(global).await?;
+    let targets = targets(&stores, global.timeout).await?;
+    let list = ask(&global, Retry::Always, async |admin| admin.list_keyspaces(ListKeyspacesRequest {}).await)
+        .await?;
+    Ok(Hosts::new(domain, &list, &targets))
 }
 
 /// Replaces `file`, unless it has this text already.
@@ -171,26 +207,29 @@ pub(super) async fn run(args: HostsArgs, global: &Global) -> anyhow::Result<()> 
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::v1::KeyspaceSettings;
+    use pontoon_proto::v1::{Keyspace, KeyspaceSettings, UnservingReplica};
 
     use super::*;
 
     #[test]
-    fn a_name_leads_to_its_preferred_replicas_and_otherwise_to_other_stores() {
+    fn a_name_leads_to_its_preferred_replicas_that_serve_and_otherwise_to_other_stores() {
         let settings = KeyspaceSettings { aliases: vec!["etcd.corp".into()], ..KeyspaceSettings::default() };
-        let keyspaces = [Keyspace {
+        let keyspaces = vec![Keyspace {
             name: "a".into(),
-            replicas: vec![1, 2],
+            id: 7,
+            replicas: vec![1, 2, 4],
             settings: Some(settings),
             ..Keyspace::default()
         }];
+        let unserving = [(7, 4), (8, 1)].map(|(keyspace, store)| UnservingReplica { keyspace, store }).into();
+        let list = ListKeyspacesResponse { keyspaces, unserving };
         for (preferred, expected) in
-            [(&[1, 2, 3][..], &[1, 2][..]), (&[2, 3], &[2]), (&[3], &[3]), (&[], &[1, 2, 3])]
+            [(&[1, 2, 3, 4][..], &[1, 2][..]), (&[2, 3], &[2]), (&[3], &[3]), (&[], &[1, 2, 3, 4])]
         {
             let ip = |n: &u8| IpAddr::from([10, 0, 0, *n]);
             let target =
                 |n| (u64::from(n), Target { addresses: vec![ip(&n)], is_preferred: preferred.contains(&n) });
-            let Hosts { hosts } = Hosts::new("db.example", &keyspaces, &(1..=3).map(target).collect());
+            let Hosts { hosts } = Hosts::new("db.example", &list, &(1..=4).map(target).collect());
             let expected: BTreeSet<_> = expected.iter().map(ip).collect();
             assert_eq!(Vec::from_iter(hosts.values()), [&expected; 2], "{preferred:?}");
             assert_eq!(Vec::from_iter(hosts.keys()), ["a.db.example", "etcd.corp"]);
