@@ -30,14 +30,17 @@ pub struct Calls {
     pub count: usize,
     /// The longest duration of one.
     pub slowest: Duration,
+    /// The longest time from the acknowledgement of a put to its event on the same client's watch.
+    pub longest_silence: Duration,
     /// The calls that have failed.
     pub failed: Vec<FailedCall>,
 }
 
 impl fmt::Display for Calls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { count, slowest, failed } = self;
-        write!(f, "{} of {count} calls failed, and the slowest took {slowest:.2?}", failed.len())?;
+        let Self { count, slowest, longest_silence, failed } = self;
+        write!(f, "{} of {count} calls failed, the slowest took {slowest:.2?}, ", failed.len())?;
+        write!(f, "and the latest event was {longest_silence:.2?} late")?;
         failed
             .iter()
             .take(5)
@@ -86,8 +89,17 @@ impl Fleet {
     /// # Errors
     /// A stream has ended or hangs, a lease is lost, or an event was lost or repeated.
     pub async fn check(&self) -> Result<Calls, String> {
-        let mut all = Calls::default();
-        for calls in try_join_all(self.clients.iter().map(|(_, client, _)| client.check())).await? {
+        self.check_where(|_| true).await
+    }
+
+    /// Like [`Self::check`], for the clients that first connected to some of the stores.
+    ///
+    /// # Errors
+    /// As for [`Self::check`].
+    pub async fn check_where(&self, is_meant: impl Fn(usize) -> bool) -> Result<Calls, String> {
+        let (mut all, meant) = (Calls::default(), self.clients.iter().filter(|(at, ..)| is_meant(*at)));
+        for calls in try_join_all(meant.map(|(_, client, _)| client.check())).await? {
+            all.longest_silence = all.longest_silence.max(calls.longest_silence);
             (all.count, all.slowest) = (all.count + calls.count, all.slowest.max(calls.slowest));
             all.failed.extend(calls.failed);
         }

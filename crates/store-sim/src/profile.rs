@@ -164,6 +164,8 @@ impl Profile {
         if scenario == Scenario::Steadiness {
             (profile.founders, profile.limits, profile.backup_interval) =
                 (7, Limits::default(), Duration::from_secs(10));
+            // A recovery needs the cluster version that the admin API's start finalizes.
+            profile.has_admin_api = true;
             profile.gateway =
                 Some(gateway::Settings { requests_max: 50_000, has_fair_queue: true, forwards: true });
         }

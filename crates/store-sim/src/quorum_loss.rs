@@ -158,7 +158,7 @@ fn isolate(cluster: &Cluster, stores: &BTreeSet<StoreId>) {
 }
 
 /// Plans a recovery without the `lost` stores, and confirms it. Returns `false` if no group needs one.
-async fn confirm(cluster: &Cluster, lost: &BTreeSet<StoreId>) -> anyhow::Result<bool> {
+pub(crate) async fn confirm(cluster: &Cluster, lost: &BTreeSet<StoreId>) -> anyhow::Result<bool> {
     let (services, registry) = current(cluster).await?;
     let lost: Vec<_> = lost.iter().map(|store| store_name(*store)).collect();
     let plan = plan_recovery(&services.node, CLUSTER_ID, &registry, &lost).await?;
@@ -172,7 +172,7 @@ async fn confirm(cluster: &Cluster, lost: &BTreeSet<StoreId>) -> anyhow::Result<
     Ok(true)
 }
 
-async fn until_finished(cluster: &Cluster) -> anyhow::Result<Arc<Registry>> {
+pub(crate) async fn until_finished(cluster: &Cluster) -> anyhow::Result<Arc<Registry>> {
     let finished = || async {
         let (_, registry) = current(cluster).await?;
         let recovery = OnlineRecovery::of(&registry);

@@ -4,12 +4,16 @@
 //! |---|---|
 //! | a scale-out, a drain, the rebalancing after it, a graceful restart | no error |
 //! | a store is killed, silent or isolated, or its disk hangs | errors for at most 3 s, and no call that takes longer |
+//! | a store is cut off from a keyspace's other replicas only, or returns far behind | the same |
+//! | a store is lost, and a keyspace that has lost its quorum is recovered | the same |
+//! | a store loses a third of its packets | at most one election in each group, which that store does not win |
 //! | all syncs take 1.5 s, and the leaders try to hand over | no error, and no election |
 //!
-//! No stream of theirs ever ends, and no lease of 10 s is lost. A store that is isolated, or whose disk hangs, sends its own clients
-//! away.
+//! No stream of theirs ever ends, no event is more than 3 s late, and no lease of 10 s is lost. A store that is isolated, or whose
+//! disk hangs, sends its own clients away. One that is partly cut off or behind forwards their calls.
 
 mod balancer;
+mod replicas;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +25,7 @@ use pontoon_node::meta::meta_command::{Change, CreateGroup, DrainStore};
 use pontoon_node::meta::{GroupKind, META_GROUP};
 use pontoon_node::{GroupId, StoreId};
 use pontoon_node_sim::machines::{Exit, Machines as _};
+use pontoon_node_sim::network::Link;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::balancer::Balancer;
@@ -33,6 +38,7 @@ use crate::procedures::{is_drained, is_ready};
 /// The keyspaces with clients. As many others stay idle.
 const BUSY_KEYSPACES: usize = 2;
 const OUTAGE_MAX: Duration = Duration::from_secs(3);
+const BRIEF_OUTAGE: &str = "one store's failure causes errors for at most 3 s";
 /// A fault outlasts a lease.
 const FAULT_DURATION: Duration = Duration::from_secs(12);
 const STALLED_SYNC: Duration = Duration::from_millis(1500);
@@ -44,6 +50,8 @@ enum Fault {
     Silent,
     Isolated,
     HangingDisk,
+    PartlyCutOff,
+    FarBehind,
 }
 
 struct Run<'a> {
@@ -52,27 +60,46 @@ struct Run<'a> {
     balancer: Arc<Balancer>,
     fleet: Fleet,
     groups: Vec<GroupId>,
+    /// The store that a recovery has removed.
+    lost: Option<StoreId>,
 }
 
 pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &mut Operator) -> anyhow::Result<()> {
     let (balancer, fleet) = (Balancer::new(Arc::clone(cluster)), Fleet::default());
-    let mut run = Run { cluster, operator, balancer, fleet, groups: Vec::new() };
+    let mut run = Run { cluster, operator, balancer, fleet, groups: Vec::new(), lost: None };
     for number in 0..2 * BUSY_KEYSPACES {
-        let (name, kind) = (keyspace(number), GroupKind::Kv as i32);
-        let create = CreateGroup { name, kind, replicas: 0, wished: REPLICAS as u32 };
-        run.groups.push(GroupId(run.operator.change(Change::CreateGroup(create)).await.group));
+        run.create(REPLICAS as u32).await;
     }
     run.settle().await?;
     for store in cluster.stores() {
         run.add_clients(store).await?;
     }
     run.routine_events().await?;
-    let mut faults = vec![Fault::Killed, Fault::Silent, Fault::Isolated, Fault::HangingDisk];
+    let mut faults = vec![
+        Fault::Killed,
+        Fault::Silent,
+        Fault::Isolated,
+        Fault::HangingDisk,
+        Fault::PartlyCutOff,
+        Fault::FarBehind,
+    ];
     while let Some(at) = cluster.world().pick(0..faults.len()) {
-        run.fault(faults.swap_remove(at)).await?;
+        match faults.swap_remove(at) {
+            Fault::PartlyCutOff => run.cut_replica_off().await?,
+            Fault::FarBehind => run.return_far_behind().await?,
+            fault => run.fail_store(fault).await?,
+        }
     }
     run.stall_all_disks().await?;
-    run.fleet.finish().await.map_err(anyhow::Error::msg)
+    run.lose_quorum().await?;
+    std::mem::take(&mut run.fleet).finish().await.map_err(anyhow::Error::msg)?;
+    run.lose_packets().await
+}
+
+/// Returns whether a fault that began at this time has disturbed the calls only briefly.
+fn is_brief(calls: &Calls, began: Instant) -> bool {
+    calls.slowest.max(calls.longest_silence) <= OUTAGE_MAX
+        && calls.failed.iter().all(|call| call.ended <= began + OUTAGE_MAX)
 }
 
 fn keyspace(number: usize) -> String {
@@ -80,10 +107,19 @@ fn keyspace(number: usize) -> String {
 }
 
 impl Run<'_> {
+    /// Creates the next keyspace, and returns its number.
+    async fn create(&mut self, wished: u32) -> usize {
+        let (name, kind) = (keyspace(self.groups.len()), GroupKind::Kv as i32);
+        let create = CreateGroup { name, kind, replicas: 0, wished };
+        self.groups.push(GroupId(self.operator.change(Change::CreateGroup(create)).await.group));
+        self.groups.len() - 1
+    }
+
     /// Waits until all stores are ready, and no replica moves.
     async fn settle(&self) -> anyhow::Result<()> {
         let (cluster, mut expected) = (&**self.cluster, self.operator.expected());
         expected.keyspaces.extend(&self.groups);
+        expected.removed.extend(self.lost);
         for store in cluster.stores() {
             eventually(|| is_ready(cluster, store).boxed()).await?;
         }
@@ -94,16 +130,23 @@ impl Run<'_> {
     async fn add_clients(&mut self, store: StoreId) -> anyhow::Result<()> {
         for _ in 0..2 {
             let number = self.cluster.world().pick(0..BUSY_KEYSPACES).context("there are keyspaces")?;
-            let (channel, name) = (self.balancer.channel(store), keyspace(number));
-            self.fleet.add(store.0 as usize, channel, &name).await.map_err(anyhow::Error::msg)?;
+            self.add_client(store, number).await?;
         }
         Ok(())
     }
 
+    async fn add_client(&mut self, store: StoreId, number: usize) -> anyhow::Result<()> {
+        let channel = self.balancer.channel(store);
+        self.fleet.add(store.0 as usize, channel, &keyspace(number)).await.map_err(anyhow::Error::msg)
+    }
+
     /// Returns the leader of a busy keyspace, or another store with a replica of it.
     fn victim(&self) -> anyhow::Result<StoreId> {
-        let (world, serving) = (self.cluster.world(), self.cluster.serving());
-        let group = *world.pick(&self.groups[..BUSY_KEYSPACES]).context("there are keyspaces")?;
+        self.victim_of(self.cluster.world().pick(0..BUSY_KEYSPACES).context("there are keyspaces")?)
+    }
+
+    fn victim_of(&self, number: usize) -> anyhow::Result<StoreId> {
+        let (world, serving, group) = (self.cluster.world(), self.cluster.serving(), self.groups[number]);
         let leads = world.chance(500);
         let fits = serving
             .iter()
@@ -112,8 +155,19 @@ impl Run<'_> {
     }
 
     async fn require(&self, property: &'static str, event: &str, holds: impl FnOnce(&Calls) -> bool) {
+        self.require_at(|_| true, property, event, holds).await;
+    }
+
+    /// Checks a property of the clients of some stores.
+    async fn require_at(
+        &self,
+        is_meant: impl Fn(StoreId) -> bool,
+        property: &'static str,
+        event: &str,
+        holds: impl FnOnce(&Calls) -> bool,
+    ) {
         let world = self.cluster.world();
-        match self.fleet.check().await {
+        match self.fleet.check_where(|store| is_meant(StoreId(store as u64))).await {
             Ok(calls) if holds(&calls) => world.event("clients checked", format_args!("{event}: {calls}")),
             Ok(calls) => world.violate(property, format!("{event}: {calls}")),
             Err(error) => {
@@ -160,7 +214,7 @@ impl Run<'_> {
         self.add_clients(store).await
     }
 
-    async fn fault(&mut self, fault: Fault) -> anyhow::Result<()> {
+    async fn fail_store(&mut self, fault: Fault) -> anyhow::Result<()> {
         let (cluster, store) = (&**self.cluster, self.victim()?);
         // The fault begins at any point of the clients' and the probes' intervals.
         sleep(cluster.world().millis(0, 2_000)).await;
@@ -170,13 +224,9 @@ impl Run<'_> {
         match fault {
             Fault::Killed => cluster.end(store, Exit::Process),
             Fault::Silent => cluster.end(store, Exit::PowerCut),
-            Fault::Isolated => {
-                for peer in cluster.stores() {
-                    cluster.network().degrade(store, peer, |link| link.blocked = true);
-                    cluster.network().degrade(peer, store, |link| link.blocked = true);
-                }
-            }
+            Fault::Isolated => self.degrade(store, cluster.stores(), |link| link.blocked = true),
             Fault::HangingDisk => cluster.drive(store).stall(RECOVERY_TIMEOUT),
+            Fault::PartlyCutOff | Fault::FarBehind => unreachable!("these faults concern a replica"),
         }
         if matches!(fault, Fault::Isolated | Fault::HangingDisk) {
             // A call that was already at the store may still succeed.
@@ -190,12 +240,17 @@ impl Run<'_> {
         cluster.drive(store).stall(Duration::ZERO);
         cluster.start(store);
         self.settle().await?;
-        let is_brief = |calls: &Calls| {
-            calls.slowest <= OUTAGE_MAX && calls.failed.iter().all(|call| call.ended <= began + OUTAGE_MAX)
-        };
-        self.require("one store's failure causes errors for at most 3 s", &event, is_brief).await;
+        self.require(BRIEF_OUTAGE, &event, |calls| is_brief(calls, began)).await;
         self.balancer.exclude(None);
         self.add_clients(store).await
+    }
+
+    /// Changes the links between `store` and `peers`, in both directions.
+    fn degrade(&self, store: StoreId, peers: impl IntoIterator<Item = StoreId>, change: fn(&mut Link)) {
+        for peer in peers {
+            self.cluster.network().degrade(store, peer, change);
+            self.cluster.network().degrade(peer, store, change);
+        }
     }
 
     /// Returns the highest term of the registry and of each keyspace.

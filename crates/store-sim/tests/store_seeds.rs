@@ -144,6 +144,6 @@ fn clients_of_seven_stores_hardly_notice_the_events_of_another_store() {
     for seed in 1..=pontoon_testing::variant(1, 6) {
         let simulation = Simulation::new(seed).seconds(0).scenario(Scenario::Steadiness);
         let report = simulation.run().unwrap_or_else(|failure| panic!("{failure}"));
-        assert_eq!(report.events["fault"], 5, "{report:?}");
+        assert_eq!(report.events["fault"], 9, "{report:?}");
     }
 }

@@ -39,6 +39,8 @@ struct State {
     written: i64,
     /// The revision and the version of the busy key's last event.
     seen: (i64, i64),
+    /// The revision of the oldest acknowledged put whose event is missing, and the time of its acknowledgement.
+    unseen: Option<(i64, Instant)>,
     has_seen_quiet_key: bool,
     renewals: u64,
     has_lock: bool,
@@ -168,6 +170,9 @@ impl Client {
                     continue;
                 }
                 let (_, version) = std::mem::replace(&mut state.seen, (kv.mod_revision, kv.version));
+                if let Some((_, since)) = state.unseen.take_if(|(revision, _)| *revision <= kv.mod_revision) {
+                    state.calls.longest_silence = state.calls.longest_silence.max(since.elapsed());
+                }
                 if kv.version != version + 1 {
                     state.breaks.push(format!("its watcher got the version {} after {version}", kv.version));
                 }
@@ -193,7 +198,11 @@ impl Client {
         loop {
             sleep(CALL_PAUSE / 2).await;
             if let Some(revision) = self.call("put", self.put("busy")).await {
-                self.state().written = revision;
+                let mut state = self.state();
+                state.written = revision;
+                if state.seen.0 < revision {
+                    state.unseen.get_or_insert_with(|| (revision, Instant::now()));
+                }
             }
             sleep(CALL_PAUSE / 2).await;
             let get = self.request(RangeRequest { key: self.key("busy").into(), ..RangeRequest::default() });
