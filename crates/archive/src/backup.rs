@@ -11,20 +11,22 @@
 use std::collections::{HashMap, HashSet};
 
 use futures_util::TryStreamExt as _;
-use pontoon_bucket::Bucket;
+use pontoon_bucket::{Bucket, DIRECTORY_OWNER};
 use pontoon_cluster::UsageError;
 use pontoon_kv::internal::Ownership;
 use pontoon_node::DriverStep;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::logs_client::LogsClient;
-use pontoon_proto::v1::{DescribeLogRequest, ListLogsRequest, ListStoresRequest, Log, NewKeyspace};
+use pontoon_proto::v1::{
+    DescribeLogRequest, HealthRequest, ListLogsRequest, ListStoresRequest, Log, NewKeyspace,
+};
 use serde::Serialize;
 use tonic::{Code, Response};
 
 use crate::compat::manifest::MANIFEST;
 use crate::error::{Error, unusable};
 use crate::format::catalogue::{Extras, GroupKind};
-use crate::format::{Hex, history, piece};
+use crate::format::{Hex, history, keys, piece};
 use crate::operators::read_operators;
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::check_key;
@@ -83,6 +85,9 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     if root.key_id().is_none() && root.is_directory() {
         session.note("warning: the backup is not encrypted, and holds all keys, values and password hashes; see --encryption-key");
     }
+    if root.key_id().is_some() && reads_data_keys(session).await? {
+        keys::begin(&bucket).await?;
+    }
     let earlier = piece::copies(&bucket).map_ok(|(group, piece, bytes)| (group, (piece, bytes)));
     let mut earlier: HashMap<_, _> = earlier.try_collect().await?;
 
@@ -128,6 +133,10 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
         return Err(UsageError::new("there is nothing to back up: every keyspace and log is left out").into());
     }
 
+    let owners: HashSet<_> = saved.iter().map(|group| group.id).chain([DIRECTORY_OWNER]).collect();
+    objects.extend(
+        bucket.data_keys().await?.iter().filter(|key| owners.contains(&key.owner)).map(|key| key.object()),
+    );
     // An earlier run may have left damaged or partial copies, or copies of groups that have since been deleted.
     let mut others: Vec<_> = bucket.list("", None).map_ok(|object| object.name).try_collect().await?;
     others.retain(|name| name != history::IDENTITY && !objects.contains(name));
@@ -142,6 +151,15 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     let catalogue = catalogue.to_bytes_with(&Extras { revoked, lineages, ..Extras::default() });
     session.failures.around_async(DriverStep::WriteManifest, bucket.put(&name, catalogue.into())).await?;
     Ok(report)
+}
+
+/// Whether the cluster can no longer be rolled back to release 0.4, which cannot read a backup with data keys.
+async fn reads_data_keys(session: &Session) -> anyhow::Result<bool> {
+    let request = HealthRequest { alone: true, ..HealthRequest::default() };
+    let health =
+        session.admin(Retry::Idempotent, async |client| client.health(request.clone()).await).await?;
+    let version = health.cluster_version.split('.').map(|number| number.parse().unwrap_or(0));
+    Ok(version.ge([0_u32, 5]))
 }
 
 /// Returns the history (the directory of one backup's objects) of an interrupted backup of this cluster, or

@@ -7,6 +7,7 @@
 //! | moment | a Raft position: a term and an index |
 //! | batch | one object with the pieces of many groups |
 //! | segment | up to 256 consecutive batches of one store; a *cold* one holds only full copies, a *hot* one also changes |
+//! | sealed | encrypted with a data key of its group |
 //! | catalogue | the manifest of a history at one time: the definitions of the groups, and the operators |
 
 pub(crate) mod batch;
@@ -17,6 +18,7 @@ pub(crate) mod fence;
 pub(crate) mod heartbeat;
 pub(crate) mod history;
 pub(crate) mod incoming;
+pub(crate) mod keys;
 pub(crate) mod piece;
 pub(crate) mod records;
 pub(crate) mod segment;

@@ -13,6 +13,8 @@
 //!   PREFIX/HISTORY/batches/SEGMENT/NUMBER     the pieces of all groups that one store uploaded in one interval
 //!   PREFIX/HISTORY/index/SEGMENT              a summary of up to 256 batches
 //!   PREFIX/HISTORY/copies/ID_PIECE            a full copy in an object of its own
+//!   PREFIX/HISTORY/keys/ID/KEY                a group's data key, wrapped with the operator's key
+//!   PREFIX/HISTORY/erased/ID                  the marker of an erased group
 //!   PREFIX/HISTORY/PRUNED                     the time before which objects were deleted
 //!   PREFIX/HISTORY/ownership/NUMBER           a standby's promotions
 //!   PREFIX/HISTORY/incoming/FENCE_ID          the incoming keyspaces that a standby's fence has stopped

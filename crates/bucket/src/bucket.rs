@@ -4,19 +4,24 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
     Error as StoreError, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, WriteMultipart,
 };
 
-use crate::compress::{Compressor, Damaged, Decompressor};
 use crate::directory::Directory;
 use crate::error::BucketError;
+use crate::keyring::{DIRECTORY_OWNER, Keyring};
 use crate::place::{BucketUrl, Service};
-use crate::seal::{HEADER_BYTES, Key, Opener, Sealer, key_id_in, sealed_bytes};
+use crate::seal::{HEADER_BYTES, Key, key_id_in, sealed_bytes};
 use crate::{Env, access};
+use codec::{Decoder, Encoder};
+use data_keys::DataKeyName;
+
+pub(crate) mod codec;
+pub(crate) mod data_keys;
 
 /// The minimum part size of a multipart upload. S3 rejects small parts, except for the last one.
 const PART_BYTES_MIN: u64 = 8 << 20;
@@ -33,7 +38,7 @@ const PARTS_IN_FLIGHT_MAX: usize = 4;
 pub struct Bucket {
     place: BucketUrl,
     client: Arc<dyn ObjectStore>,
-    key: Option<Key>,
+    keys: Option<Keyring>,
 }
 
 /// An object in a listing.
@@ -51,26 +56,30 @@ impl Bucket {
     /// # Errors
     /// There are no credentials, or a setting is invalid.
     pub fn open(place: &BucketUrl, key: Option<Key>, env: &Env<'_>) -> Result<Self, BucketError> {
-        Ok(Self { place: place.clone(), client: access::open(place, env)?, key })
+        Ok(Self { place: place.clone(), client: access::open(place, env)?, keys: key.map(Keyring::new) })
     }
 
     /// Creates an in-memory bucket, for tests.
     #[must_use]
     pub fn in_memory(place: &BucketUrl, key: Option<Key>) -> Self {
-        Self { place: place.clone(), client: Arc::new(InMemory::new()), key }
+        Self { place: place.clone(), client: Arc::new(InMemory::new()), keys: key.map(Keyring::new) }
     }
 
     /// Creates a client of a test's own object store, without retries or encryption.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn with_store(place: &BucketUrl, store: impl ObjectStore) -> Self {
-        Self { place: place.clone(), client: Arc::new(store), key: None }
+        Self { place: place.clone(), client: Arc::new(store), keys: None }
     }
 
     /// Creates a client for a local directory, which the first write creates. Its calls block the thread.
     #[must_use]
     pub fn directory(path: &std::path::Path, key: Option<Key>) -> Self {
-        Self { place: BucketUrl::directory(path), client: Arc::new(Directory(path.to_owned())), key }
+        Self {
+            place: BucketUrl::directory(path),
+            client: Arc::new(Directory(path.to_owned())),
+            keys: key.map(Keyring::new),
+        }
     }
 
     /// Whether the objects are local files, and so cheap to read twice.
@@ -85,22 +94,23 @@ impl Bucket {
         &self.place
     }
 
-    /// Returns a client for a subdirectory of the prefix.
+    /// Returns a client for a subdirectory of the prefix, which has data keys of its own.
     #[must_use]
     pub fn below(&self, directory: &str) -> Self {
-        Self { place: self.place.below(directory), ..self.clone() }
+        let keys = self.keys.as_ref().map(Keyring::without_data_keys);
+        Self { place: self.place.below(directory), client: Arc::clone(&self.client), keys }
     }
 
     /// Returns a client for plain objects, neither encrypted nor compressed, at the same location.
     #[must_use]
     pub fn without_key(&self) -> Self {
-        Self { key: None, ..self.clone().compressed(false) }
+        Self { keys: None, ..self.clone().compressed(false) }
     }
 
     /// Returns a client that encrypts with the key that has this id; `None` if this client lacks that key.
     #[must_use]
     pub fn encrypting_with(&self, id: &str) -> Option<Self> {
-        Some(Self { key: Some(self.key.as_ref()?.encrypting_with(id)?), ..self.clone() })
+        Some(Self { keys: Some(self.keys.as_ref()?.encrypting_with(id)?), ..self.clone() })
     }
 
     /// Sets whether new objects are compressed, as `?compression=lz4` in the URL does. Every client reads both kinds.
@@ -113,9 +123,9 @@ impl Bucket {
     /// Whether this client can read objects that the key with this id encrypts. `None` stands for unencrypted objects.
     #[must_use]
     pub fn has_key(&self, id: Option<&str>) -> bool {
-        match (&self.key, id) {
-            (Some(key), Some(id)) => key.find(id).is_some(),
-            (key, id) => key.is_none() && id.is_none(),
+        match (&self.keys, id) {
+            (Some(keys), Some(id)) => keys.find_master(id).is_some(),
+            (keys, id) => keys.is_none() && id.is_none(),
         }
     }
 
@@ -133,10 +143,22 @@ impl Bucket {
         Ok(key_id_in(&head))
     }
 
+    /// Returns the id of the operator's key that a reader of an object needs: the one that wraps the object's data key, or else
+    /// the one that encrypts the object. Returns `None` if the object is not encrypted.
+    ///
+    /// # Errors
+    /// As for [`Self::key_of`].
+    pub async fn master_key_of(&self, name: &str) -> Result<Option<String>, BucketError> {
+        let Some(id) = self.key_of(name).await? else { return Ok(None) };
+        let wrapped =
+            self.get_stored(&DataKeyName { owner: DIRECTORY_OWNER, id: id.clone() }.object()).await?;
+        Ok(wrapped.and_then(|wrapped| key_id_in(&wrapped)).or(Some(id)))
+    }
+
     /// The id of the encryption key, if there is one.
     #[must_use]
     pub fn key_id(&self) -> Option<String> {
-        self.key.as_ref().map(Key::id)
+        self.keys.as_ref().map(|keys| keys.master().id())
     }
 
     /// Returns the error for an object in this bucket whose contents are damaged or unsupported.
@@ -161,8 +183,22 @@ impl Bucket {
     /// # Errors
     /// The service rejects the request, or is unreachable for two minutes.
     pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
-        let put = self.client.put(&self.path(name), self.encode(name, bytes)).await;
+        self.put_stored(name, self.encode(name, bytes)).await
+    }
+
+    /// Writes an object without compressing or encrypting it.
+    async fn put_stored(&self, name: &str, stored: impl Into<PutPayload>) -> Result<(), BucketError> {
+        let put = self.client.put(&self.path(name), stored.into()).await;
         put.map(drop).map_err(|error| self.error(name, &error))
+    }
+
+    /// Reads a small object without decrypting it; `None` if there is none.
+    async fn get_stored(&self, name: &str) -> Result<Option<Bytes>, BucketError> {
+        let stored = async { self.client.get(&self.path(name)).await?.bytes().await };
+        match stored.await.map_err(|error| self.error(name, &error)) {
+            Err(error) if error.is_missing() => Ok(None),
+            other => other.map(Some),
+        }
     }
 
     /// Writes an object unless one has that name. A retried request cannot tell its own object from another writer's, so the
@@ -178,23 +214,14 @@ impl Bucket {
     }
 
     fn encode(&self, name: &str, bytes: Bytes) -> PutPayload {
-        let bytes = match self.place.compresses.then(Compressor::new) {
-            Some(mut compressor) => [compressor.push(&bytes), compressor.finish()].concat().into(),
-            None => bytes,
-        };
-        match &self.key {
-            None => PutPayload::from_bytes(bytes),
-            Some(key) => {
-                let mut sealer = Sealer::new(key, name);
-                [sealer.push(&bytes), sealer.finish()].into_iter().collect()
-            }
-        }
+        let mut encoder = self.object_encoder(name);
+        [encoder.push(bytes), encoder.finish(&[])].into_iter().collect()
     }
 
     /// The stored length of an object with `bytes` of content, if it is not compressed.
     #[must_use]
     pub fn stored_bytes(&self, bytes: u64) -> u64 {
-        if self.key.is_some() { sealed_bytes(bytes) } else { bytes }
+        if self.keys.is_some() { sealed_bytes(bytes) } else { bytes }
     }
 
     /// Starts the upload of an object of about `expected_bytes`. The object exists once [`Upload::finish`] has returned.
@@ -203,8 +230,7 @@ impl Bucket {
         Upload {
             part_bytes: usize::try_from((expected_bytes / PARTS_TARGET).max(PART_BYTES_MIN))
                 .unwrap_or(usize::MAX),
-            compressor: self.place.compresses.then(Compressor::new),
-            sealer: self.key.as_ref().map(|key| Sealer::new(key, name)),
+            encoder: Some(self.object_encoder(name)),
             bucket: self.clone(),
             name: name.to_owned(),
             first: Vec::new(),
@@ -310,6 +336,21 @@ impl Bucket {
         }
         Ok(deleted)
     }
+
+    /// Deletes the objects of a directory, and checks that none is left.
+    ///
+    /// # Errors
+    /// The service rejects a request, or still lists an object afterwards.
+    pub async fn delete_directory(&self, directory: &str) -> Result<(), BucketError> {
+        let names = || self.list(directory, None).map_ok(|object| object.name);
+        self.delete(names().try_collect().await?).await?;
+        match names().try_next().await? {
+            Some(name) => {
+                Err(BucketError::new(&self.place, format!("{name} still exists after its deletion")))
+            }
+            None => Ok(()),
+        }
+    }
 }
 
 /// An upload in progress. If it is neither finished nor [aborted](Self::abort), its parts remain, and are billed until the
@@ -317,8 +358,8 @@ impl Bucket {
 pub struct Upload {
     bucket: Bucket,
     name: String,
-    compressor: Option<Compressor>,
-    sealer: Option<Sealer>,
+    /// `None` once the last bytes are encoded.
+    encoder: Option<Encoder>,
     /// The object's first bytes. They are sent in one request if the object stays small, and otherwise start
     /// a multipart upload.
     first: Vec<Bytes>,
@@ -340,14 +381,7 @@ impl Upload {
     /// # Errors
     /// The service rejects a request.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), BucketError> {
-        let bytes = match &mut self.compressor {
-            Some(compressor) => compressor.push(&bytes),
-            None => bytes,
-        };
-        let stored = match &mut self.sealer {
-            Some(sealer) => sealer.push(&bytes),
-            None => bytes,
-        };
+        let stored = self.encoder.as_mut().map(|encoder| encoder.push(bytes)).unwrap_or_default();
         self.store(stored).await
     }
 
@@ -377,10 +411,7 @@ impl Upload {
     /// # Errors
     /// The service rejects a request, and the object is not created.
     pub async fn finish(mut self) -> Result<u64, BucketError> {
-        let mut last = self.compressor.take().map(Compressor::finish).unwrap_or_default();
-        if let Some(mut sealer) = self.sealer.take() {
-            last = [sealer.push(&last), sealer.finish()].concat().into();
-        }
+        let last = self.encoder.take().map(|encoder| encoder.finish(&[])).unwrap_or_default();
         if !last.is_empty()
             && let Err(error) = self.store(last).await
         {
@@ -414,10 +445,8 @@ pub struct Reading {
     stream: BoxStream<'static, object_store::Result<Bytes>>,
     /// Whether `stream` ends before the object does.
     is_partial: bool,
-    /// The first bytes, buffered until they show whether the object is encrypted.
-    head: Option<BytesMut>,
-    opener: Option<Opener>,
-    decompressor: Decompressor,
+    /// `None` after the end of `stream`.
+    decoder: Option<Decoder>,
 }
 
 impl std::fmt::Debug for Reading {
@@ -433,9 +462,7 @@ impl Reading {
             name: name.to_owned(),
             stream,
             is_partial: false,
-            head: Some(BytesMut::new()),
-            opener: None,
-            decompressor: Decompressor::default(),
+            decoder: Some(bucket.object_decoder(name)),
         }
     }
 
@@ -444,65 +471,22 @@ impl Reading {
     /// # Errors
     /// The service rejects a request, or the object cannot be decrypted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BucketError> {
-        loop {
-            let decrypted = self.next_decrypted().await?;
-            let is_end = decrypted.is_none();
-            if is_end && self.is_partial {
-                return Ok(None);
-            }
-            let plain = self.decompressor.push(decrypted).map_err(|Damaged| {
-                self.bucket.unusable(format!("{} is damaged: it cannot be decompressed", self.name))
-            })?;
-            if is_end || !plain.is_empty() {
-                return Ok(Some(plain).filter(|plain| !plain.is_empty()));
-            }
-        }
-    }
-
-    async fn next_decrypted(&mut self) -> Result<Option<Bytes>, BucketError> {
-        loop {
+        while let Some(decoder) = &mut self.decoder {
             let stored = self.stream.next().await.transpose();
             let stored = stored.map_err(|error| self.bucket.error(&self.name, &error))?;
-            if stored.is_none() && (self.is_partial || (self.head.is_none() && self.opener.is_none())) {
-                return Ok(None);
-            }
-            let plain = self.open(stored);
-            let plain = plain.map_err(|error| BucketError::sealed(&self.bucket.place, &self.name, &error))?;
+            let is_end = stored.is_none();
+            let plain = if is_end && self.is_partial { Bytes::new() } else { decoder.push(stored).await? };
+            self.decoder.take_if(|_| is_end);
             if !plain.is_empty() {
                 return Ok(Some(plain));
             }
         }
-    }
-
-    /// Decrypts the next stored bytes if the object is encrypted. `None` marks the end of the object.
-    fn open(&mut self, stored: Option<Bytes>) -> Result<Bytes, crate::seal::SealError> {
-        let ended = stored.is_none();
-        let mut stored = stored.unwrap_or_default();
-        if let Some(mut head) = self.head.take() {
-            head.extend_from_slice(&stored);
-            if head.len() < HEADER_BYTES && !ended {
-                self.head = Some(head);
-                return Ok(Bytes::new());
-            }
-            stored = head.freeze();
-            self.opener = Opener::from_header(&stored, self.bucket.key.as_ref(), &self.name)?;
-            if self.opener.is_some() {
-                stored = stored.slice(HEADER_BYTES..);
-            }
-        }
-        let Some(opener) = &mut self.opener else { return Ok(stored) };
-        let plain = opener.push(&stored)?;
-        match self.opener.take_if(|_| ended) {
-            Some(opener) => Ok([plain, opener.finish()?].concat().into()),
-            None => Ok(plain),
-        }
+        Ok(None)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::TryStreamExt as _;
-
     use super::*;
 
     fn bucket(key: Option<&str>) -> Bucket {

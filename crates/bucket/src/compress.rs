@@ -30,16 +30,22 @@ impl Compressor {
         self.compressed.put_slice(&block);
     }
 
-    /// Consumes plain bytes, and returns the compressed bytes that are ready.
-    pub(crate) fn push(&mut self, bytes: &[u8]) -> Bytes {
+    fn feed(&mut self, bytes: &[u8]) {
         self.plain.extend_from_slice(bytes);
         while self.plain.len() >= BLOCK_BYTES {
             self.compress_block();
         }
+    }
+
+    /// Consumes plain bytes, and returns the compressed bytes that are ready.
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Bytes {
+        self.feed(bytes);
         self.compressed.split().freeze()
     }
 
-    pub(crate) fn finish(mut self) -> Bytes {
+    /// Consumes the last plain bytes, and returns the remaining compressed bytes.
+    pub(crate) fn finish(mut self, last: &[u8]) -> Bytes {
+        self.feed(last);
         if !self.plain.is_empty() {
             self.compress_block();
         }
@@ -60,9 +66,8 @@ pub(crate) struct Decompressor {
 }
 
 impl Decompressor {
-    /// Consumes stored bytes, and returns the plain bytes that are ready. `None` marks the end of the object.
-    pub(crate) fn push(&mut self, bytes: Option<Bytes>) -> Result<Bytes, Damaged> {
-        let (is_end, bytes) = (bytes.is_none(), bytes.unwrap_or_default());
+    /// Consumes stored bytes, and returns the plain bytes that are ready.
+    pub(crate) fn push(&mut self, bytes: Bytes, is_end: bool) -> Result<Bytes, Damaged> {
         if self.is_compressed == Some(false) {
             return Ok(bytes);
         }
@@ -99,8 +104,12 @@ mod tests {
 
     fn read(stored: &[u8], chunk: usize) -> Result<Vec<u8>, Damaged> {
         let mut decompressor = Decompressor::default();
-        let chunks = stored.chunks(chunk).map(|bytes| Some(Bytes::copy_from_slice(bytes))).chain([None]);
-        Ok(chunks.map(|bytes| decompressor.push(bytes)).collect::<Result<Vec<_>, _>>()?.concat())
+        let chunks = stored.chunks(chunk).map(|bytes| (Bytes::copy_from_slice(bytes), false));
+        let chunks = chunks.chain([(Bytes::new(), true)]);
+        Ok(chunks
+            .map(|(bytes, is_end)| decompressor.push(bytes, is_end))
+            .collect::<Result<Vec<_>, _>>()?
+            .concat())
     }
 
     #[test]
@@ -108,7 +117,7 @@ mod tests {
         for length in [0, 5, BLOCK_BYTES, 2 * BLOCK_BYTES + 1] {
             let plain: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
             let mut compressor = Compressor::new();
-            let stored = [compressor.push(&plain), compressor.finish()].concat();
+            let stored = [compressor.push(&plain), compressor.finish(&[])].concat();
             assert!(stored.len() < 30 + length / 50, "{} of {length}", stored.len());
             assert!(read(&stored, 3) == Ok(plain.clone()) && read(&plain, 7) == Ok(plain), "{length}");
             assert!(length == 0 || read(&stored[..stored.len() - 1], 100) == Err(Damaged));

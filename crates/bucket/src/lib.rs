@@ -1,7 +1,7 @@
 //! Object storage for backups: S3 and compatible servers, Google Cloud Storage, and Azure.
 //!
 //! A [`BucketUrl`] is a location (`s3://BUCKET/PREFIX`). A [`Bucket`] is a client for that location, and can compress its objects
-//! and encrypt them with the operator's key.
+//! and encrypt them with the operator's key, or with data keys that it wraps.
 //!
 //! ```no_run
 //! use pontoon_bucket::{Bucket, BucketUrl};
@@ -23,7 +23,8 @@
 //!
 //! # Modules
 //! `place` URLs · `access` credentials · `profile` AWS profile files · `http` connections · `proxy` HTTP proxies ·
-//! `bucket` objects · `directory` local files · `compress` compression · `seal` encryption · `error` error messages.
+//! `bucket` objects · `directory` local files · `bucket::codec` stored bytes · `compress` compression · `seal` encryption ·
+//! `bucket::data_keys` envelope encryption · `keyring` keys in memory · `error` error messages.
 //!
 //! The crate `object_store` implements the protocols. `http.rs` says why its HTTP client is not used.
 
@@ -33,6 +34,7 @@ mod compress;
 mod directory;
 mod error;
 mod http;
+mod keyring;
 mod place;
 mod profile;
 mod proxy;
@@ -40,8 +42,11 @@ mod seal;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub use bucket::codec::{Decoder, Encoder};
+pub use bucket::data_keys::{DataKeyName, KEYS_DIRECTORY};
 pub use bucket::{Bucket, Listed, Reading, Upload};
 pub use error::BucketError;
+pub use keyring::DIRECTORY_OWNER;
 pub use place::BucketUrl;
 pub use seal::{Key, KeyError};
 

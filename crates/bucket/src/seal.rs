@@ -5,7 +5,7 @@
 //!   key id (8 bytes)   salt (32 bytes)
 //!   { 65,536 bytes, encrypted; tag (16 bytes) }*    the last chunk may be shorter, or empty
 //! ```
-//! Each object has its own AES-256-GCM key, derived with HKDF-SHA256 from the operator's key and the salt, so the chunk number
+//! Each object has its own AES-256-GCM key, derived with HKDF-SHA256 from the named key and the salt, so the chunk number
 //! can serve as the nonce. The nonce also marks the last chunk, and each chunk authenticates the object's name. A truncated,
 //! reordered or renamed object therefore fails to decrypt.
 
@@ -34,9 +34,20 @@ pub(crate) const fn sealed_bytes(plain: u64) -> u64 {
     HEADER_BYTES as u64 + plain + TAG_BYTES as u64 * if chunks == 0 { 1 } else { chunks }
 }
 
-/// The operator's master encryption key, and any further keys that only decrypt.
+/// A data key, or the operator's master key with any further keys that only decrypt.
 #[derive(Clone)]
-pub struct Key([u8; KEY_BYTES], Vec<Self>);
+pub struct Key {
+    secret: [u8; KEY_BYTES],
+    id: [u8; ID_BYTES],
+    others: Vec<Self>,
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    // Panicking is acceptable: Pontoon cannot run at all without the system's random number generator.
+    SystemRandom::new().fill(&mut bytes).expect("the system has random numbers");
+    bytes
+}
 
 /// Prints only the key's id.
 impl std::fmt::Debug for Key {
@@ -68,6 +79,17 @@ pub enum KeyError {
 }
 
 impl Key {
+    fn new(secret: [u8; KEY_BYTES]) -> Self {
+        let sum = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &secret), b"pontoon key id");
+        let mut id = [0; ID_BYTES];
+        id.copy_from_slice(&sum.as_ref()[..ID_BYTES]);
+        Self { secret, id, others: Vec::new() }
+    }
+
+    pub(crate) fn generate() -> Self {
+        Self::new(random())
+    }
+
     /// Reads a key: 64 hexadecimal digits, the same in base64, or the 32 bytes themselves. For a rotation, the file may
     /// have several keys, one per line: the first encrypts, and all decrypt.
     ///
@@ -81,7 +103,7 @@ impl Key {
 
     fn parse(bytes: &[u8]) -> Option<Self> {
         if let Ok(key) = bytes.try_into() {
-            return Some(Self(key, Vec::new()));
+            return Some(Self::new(key));
         }
         let text = pontoon_platform::text::decode(bytes).ok()?;
         let mut keys = text
@@ -89,18 +111,19 @@ impl Key {
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
             .map(Self::parse_line);
-        Some(Self(keys.next()??.0, keys.collect::<Option<_>>()?))
+        let first = keys.next()??;
+        Some(Self { others: keys.collect::<Option<_>>()?, ..first })
     }
 
     /// Returns the key with this id: this one, or one that only decrypts.
     pub(crate) fn find(&self, id: &str) -> Option<&Self> {
-        std::iter::once(self).chain(&self.1).find(|key| key.id() == id)
+        std::iter::once(self).chain(&self.others).find(|key| key.has_id(id))
     }
 
     /// Returns the same keys, of which the one with this id encrypts.
     pub(crate) fn encrypting_with(&self, id: &str) -> Option<Self> {
-        let all = std::iter::once(self).chain(&self.1).map(|key| Self(key.0, Vec::new()));
-        Some(Self(self.find(id)?.0, all.collect()))
+        let all = std::iter::once(self).chain(&self.others).map(|key| Self::new(key.secret));
+        Some(Self { others: all.collect(), ..self.find(id)?.clone() })
     }
 
     fn parse_line(text: &str) -> Option<Self> {
@@ -109,24 +132,34 @@ impl Key {
         } else {
             BASE64_STANDARD.decode(text).ok()?
         };
-        key.try_into().ok().map(|key| Self(key, Vec::new()))
+        key.try_into().ok().map(Self::new)
     }
 
     /// A fingerprint that identifies the key without revealing it.
     #[must_use]
     pub fn id(&self) -> String {
-        hex::encode(self.id_bytes())
+        hex::encode(self.id)
     }
 
-    fn id_bytes(&self) -> [u8; ID_BYTES] {
-        let sum = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), b"pontoon key id");
-        let mut id = [0; ID_BYTES];
-        id.copy_from_slice(&sum.as_ref()[..ID_BYTES]);
-        id
+    pub(crate) fn has_id(&self, id: &str) -> bool {
+        let mut bytes = [0; ID_BYTES];
+        hex::decode_to_slice(id, &mut bytes).is_ok() && bytes == self.id
+    }
+
+    /// Encrypts a data key, for the object `name`.
+    pub(crate) fn wrap(&self, data_key: &Self, name: &str) -> Bytes {
+        Sealer::new(self, name).finish(&data_key.secret)
+    }
+
+    /// Decrypts the data key in the object `name`.
+    pub(crate) fn unwrap(&self, wrapped: &[u8], name: &str) -> Result<Self, SealError> {
+        let (head, rest) = wrapped.split_at_checked(HEADER_BYTES).ok_or(SealError::Damaged)?;
+        let secret = Opener::new(self, head, name).finish(rest)?;
+        secret[..].try_into().map(Self::new).map_err(|_| SealError::Damaged)
     }
 
     fn of_object(&self, salt: &[u8]) -> LessSafeKey {
-        let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&self.0);
+        let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&self.secret);
         let purpose = [&b"pontoon object"[..]];
         let derived = secret.expand(&purpose, &AES_256_GCM);
         // Cannot fail: HKDF can derive keys of up to 255 hash lengths, and this key needs one.
@@ -147,6 +180,10 @@ pub(crate) enum SealError {
         "it is not encrypted, and a key was given: it may not be authentic; leave the key out to read it"
     )]
     NotSealed,
+    #[error(
+        "its data key keys/{owner:016x}/{with} is missing; put that object back from another copy of the backup"
+    )]
+    NoDataKey { owner: u64, with: String },
     #[error("it was truncated, modified or renamed")]
     Damaged,
 }
@@ -176,11 +213,9 @@ pub(crate) struct Sealer {
 
 impl Sealer {
     pub(crate) fn new(key: &Key, name: &str) -> Self {
-        let mut salt = [0; SALT_BYTES];
-        // Panicking is acceptable: Pontoon cannot run at all without the system's random number generator.
-        SystemRandom::new().fill(&mut salt).expect("the system has random numbers");
+        let salt: [u8; SALT_BYTES] = random();
         let mut sealed = BytesMut::from(&MAGIC[..]);
-        sealed.extend_from_slice(&key.id_bytes());
+        sealed.extend_from_slice(&key.id);
         sealed.extend_from_slice(&salt);
         Self {
             key: key.of_object(&salt),
@@ -201,18 +236,23 @@ impl Sealer {
         self.sealed.extend_from_slice(tag.expect("a chunk is short").as_ref());
     }
 
-    /// Consumes plaintext, and returns the ciphertext that is ready to be written.
-    pub(crate) fn push(&mut self, bytes: &[u8]) -> Bytes {
+    fn feed(&mut self, bytes: &[u8]) {
         self.plain.extend_from_slice(bytes);
         // Keep up to one full chunk buffered, because it may be the last one.
         while self.plain.len() > CHUNK_BYTES {
             self.seal(false);
         }
+    }
+
+    /// Consumes plaintext, and returns the ciphertext that is ready to be written.
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Bytes {
+        self.feed(bytes);
         self.sealed.split().freeze()
     }
 
-    /// Encrypts the last chunk, and returns the remaining ciphertext.
-    pub(crate) fn finish(mut self) -> Bytes {
+    /// Consumes the last plaintext, and returns the remaining ciphertext.
+    pub(crate) fn finish(mut self, last: &[u8]) -> Bytes {
+        self.feed(last);
         self.seal(true);
         self.sealed.freeze()
     }
@@ -232,21 +272,14 @@ pub(crate) struct Opener {
 }
 
 impl Opener {
-    /// Parses an object's first [`HEADER_BYTES`], or the whole object if it is shorter. Returns `None` if it is not encrypted.
-    pub(crate) fn from_header(head: &[u8], key: Option<&Key>, name: &str) -> Result<Option<Self>, SealError> {
-        let (Some(rest), true) = (head.strip_prefix(MAGIC), head.len() >= HEADER_BYTES) else {
-            return if key.is_some() { Err(SealError::NotSealed) } else { Ok(None) };
-        };
-        let (id, salt) = rest.split_at(ID_BYTES);
-        let with = || hex::encode(id);
-        let key = key.ok_or_else(|| SealError::NeedsKey(with()))?;
-        let key = key.find(&with()).ok_or_else(|| SealError::OtherKey { with: with(), given: key.id() })?;
-        Ok(Some(Self {
-            key: key.of_object(&salt[..SALT_BYTES]),
+    /// `head` has at least the object's first [`HEADER_BYTES`], and names `key`.
+    pub(crate) fn new(key: &Key, head: &[u8], name: &str) -> Self {
+        Self {
+            key: key.of_object(&head[HEADER_BYTES - SALT_BYTES..HEADER_BYTES]),
             name: name.to_owned(),
             numbers: ChunkNonces::default(),
             sealed: BytesMut::new(),
-        }))
+        }
     }
 
     fn open(&mut self, is_last: bool) -> Result<Bytes, SealError> {
@@ -269,15 +302,16 @@ impl Opener {
         Ok(plain.freeze())
     }
 
-    /// Decrypts the last chunk.
-    pub(crate) fn finish(mut self) -> Result<Bytes, SealError> {
-        self.open(true)
+    /// Consumes the last ciphertext, and returns the remaining plaintext.
+    pub(crate) fn finish(mut self, last: &[u8]) -> Result<Bytes, SealError> {
+        Ok([self.push(last)?, self.open(true)?].concat().into())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Bucket;
 
     fn seal(key: &Key, plain: &[u8], piece: usize) -> Vec<u8> {
         let mut sealer = Sealer::new(key, "a/b");
@@ -285,45 +319,51 @@ mod tests {
         for bytes in plain.chunks(piece) {
             sealed.extend_from_slice(&sealer.push(bytes));
         }
-        sealed.extend_from_slice(&sealer.finish());
+        sealed.extend_from_slice(&sealer.finish(&[]));
         sealed
     }
 
-    fn open(key: Option<&Key>, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
-        let head = &sealed[..sealed.len().min(HEADER_BYTES)];
-        let Some(mut opener) = Opener::from_header(head, key, name)? else { return Ok(sealed.to_vec()) };
+    async fn open(key: Option<&Key>, name: &str, sealed: &[u8]) -> Result<Vec<u8>, String> {
+        let mut decoder =
+            Bucket::in_memory(&"s3://b".parse().expect("a URL"), key.cloned()).object_decoder(name);
         let mut plain = Vec::new();
-        for bytes in sealed[HEADER_BYTES..].chunks(70_001) {
-            plain.extend_from_slice(&opener.push(bytes)?);
+        for bytes in sealed.chunks(70_001).map(|bytes| Some(Bytes::copy_from_slice(bytes))).chain([None]) {
+            plain.extend_from_slice(&decoder.push(bytes).await.map_err(|error| error.to_string())?);
         }
-        plain.extend_from_slice(&opener.finish()?);
         Ok(plain)
     }
 
-    #[test]
-    fn only_the_key_opens_it_and_only_as_it_was() {
-        let (key, other) = (Key([7; KEY_BYTES], Vec::new()), Key([8; KEY_BYTES], Vec::new()));
+    fn fails(name: &str, error: &SealError) -> Result<Vec<u8>, String> {
+        Err(format!("s3://b: {name} cannot be read: {error}"))
+    }
+
+    #[tokio::test]
+    async fn only_the_key_opens_it_and_only_as_it_was() {
+        let (key, other) = (Key::new([7; KEY_BYTES]), Key::new([8; KEY_BYTES]));
+        let (both, damaged) =
+            (Key { others: vec![key.clone()], ..other.clone() }, fails("a/b", &SealError::Damaged));
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
             let plain: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
             let sealed = seal(&key, &plain, 40_000);
-            assert_eq!(open(Some(&key), "a/b", &sealed), Ok(plain.clone()), "{length}");
+            assert_eq!(open(Some(&key), "a/b", &sealed).await, Ok(plain.clone()), "{length}");
             assert_ne!(sealed, seal(&key, &plain, 40_000), "no two are alike");
-            assert_eq!(open(Some(&key), "a/c", &sealed), Err(SealError::Damaged));
-            assert!(matches!(open(None, "a/b", &sealed), Err(SealError::NeedsKey(id)) if id == key.id()));
-            assert!(matches!(open(Some(&other), "a/b", &sealed), Err(SealError::OtherKey { .. })));
-            assert_eq!(open(Some(&Key(other.0, vec![key.clone()])), "a/b", &sealed), Ok(plain));
+            assert_eq!(open(Some(&key), "a/c", &sealed).await, fails("a/c", &SealError::Damaged));
+            assert_eq!(open(None, "a/b", &sealed).await, fails("a/b", &SealError::NeedsKey(key.id())));
+            let other_key = SealError::OtherKey { with: key.id(), given: other.id() };
+            assert_eq!(open(Some(&other), "a/b", &sealed).await, fails("a/b", &other_key));
+            assert_eq!(open(Some(&both), "a/b", &sealed).await, Ok(plain));
             let cut = sealed.len() - 1;
-            assert_eq!(open(Some(&key), "a/b", &sealed[..cut]), Err(SealError::Damaged));
+            assert_eq!(open(Some(&key), "a/b", &sealed[..cut]).await, damaged);
             let mut changed = sealed;
             changed[cut] ^= 1;
-            assert_eq!(open(Some(&key), "a/b", &changed), Err(SealError::Damaged));
+            assert_eq!(open(Some(&key), "a/b", &changed).await, damaged);
         }
         // Truncate the object at a chunk boundary.
         let sealed = seal(&key, &vec![1; 2 * CHUNK_BYTES], 1000);
         let cut = HEADER_BYTES + CHUNK_BYTES + TAG_BYTES;
-        assert_eq!(open(Some(&key), "a/b", &sealed[..cut]), Err(SealError::Damaged));
-        assert_eq!(open(None, "a/b", b"plain"), Ok(b"plain".to_vec()));
-        assert_eq!(open(Some(&key), "a/b", b"plain"), Err(SealError::NotSealed));
+        assert_eq!(open(Some(&key), "a/b", &sealed[..cut]).await, damaged);
+        assert_eq!(open(None, "a/b", b"plain").await, Ok(b"plain".to_vec()));
+        assert_eq!(open(Some(&key), "a/b", b"plain").await, fails("a/b", &SealError::NotSealed));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use pontoon_bucket::{Bucket, Upload};
+use pontoon_bucket::Bucket;
 use pontoon_kv::archive::{FullCopy, LOG_MAGIC, MOVE_FENCE, Moment};
 use pontoon_kv::internal::Departure;
 use pontoon_proto::v1::SaveLogRequest;
@@ -10,7 +10,8 @@ use pontoon_proto::v1::logs_client::LogsClient;
 use prost::Message as _;
 use tonic::Response;
 
-use crate::format::envelope::{Checksum, Header};
+use crate::format::envelope::{Header, PieceWriter};
+use crate::format::keys;
 use crate::format::timeline::Sample;
 use crate::session::{Session, Store, is_denied};
 use crate::snapshot::download::SnapshotStream;
@@ -20,8 +21,7 @@ use crate::{Kind, Piece, SavedGroup, now_ms};
 /// Uploads one full copy of a group, framed by a header and a checksum.
 struct CopyWriter {
     piece: Piece,
-    upload: Upload,
-    checksum: Checksum,
+    object: PieceWriter,
 }
 
 impl CopyWriter {
@@ -44,31 +44,22 @@ impl CopyWriter {
             kind: Kind::Whole,
         };
         let timeline = vec![Sample { from_ms: 0, at_ms: piece.at_ms, revision, index: at.index }];
-        let name = piece.copy(group);
-        let (checksum, start) = Checksum::begin(&name, &Header { timeline, fence, ..Header::default() });
-        let mut upload = bucket.upload(&name, expected_bytes);
-        upload.write(start).await?;
-        Ok(Self { piece, upload, checksum })
+        let key = if bucket.uses_data_keys() { Some(keys::obtain(bucket, group).await?.key) } else { None };
+        let header = Header { timeline, fence, ..Header::default() };
+        Ok(Self {
+            piece,
+            object: PieceWriter::new(bucket, &piece.copy(group), header, key.as_ref(), expected_bytes),
+        })
     }
 
     async fn write(&mut self, bytes: Bytes) -> anyhow::Result<()> {
-        self.checksum.add(&bytes);
-        Ok(self.upload.write(bytes).await?)
+        Ok(self.object.write(bytes).await?)
     }
 
     /// Completes the object, or aborts the upload if writing the payload has failed. Returns the full copy's
     /// metadata and its stored size.
     async fn end(self, payload: anyhow::Result<()>) -> anyhow::Result<(Piece, u64)> {
-        let Self { piece, mut upload, checksum } = self;
-        let written = match payload {
-            Ok(()) => upload.write(checksum.finish()).await.map_err(anyhow::Error::new),
-            failed => failed,
-        };
-        if let Err(error) = written {
-            upload.abort().await;
-            return Err(error);
-        }
-        Ok((piece, upload.finish().await?))
+        Ok((self.piece, self.object.end(payload).await?))
     }
 }
 

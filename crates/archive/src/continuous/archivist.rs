@@ -16,7 +16,7 @@ use pontoon_proto::v1::{BackupCoverage, HealthResponse, UploadMark};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::format::fence::Ownership;
-use crate::format::history;
+use crate::format::{self, history};
 use crate::now_ms;
 use crate::restore::keyspace::fingerprint;
 use crate::startup::Startup;
@@ -129,20 +129,27 @@ impl Archivist {
             let name = bucket.place().to_string().rsplit('/').next().map(str::to_owned).unwrap_or_default();
             let coverage = Coverage::new(&self.node, fingerprint(&[name.as_bytes()]), lost_ms);
             let (shared, mut callers) = (<(SharedError, SharedCatalogued)>::default(), Vec::new());
+            let mut is_emptied = false;
             pontoon_platform::select! {
                 () = Uploader::new(self, bucket.clone(), work, shared.clone(), coverage, interval).run() => {}
                 () = self.maintain_catalogues(&bucket, work, &shared.0, &shared.1) => {}
                 () = self.obey_fences(&bucket, ownership, work, peers) => {}
                 () = self.until_key_changes(&bucket, registry) => tracing::info!("the backup's key has changed"),
-                () = self.until_emptied(&bucket, &mut checks, &mut callers) => tracing::error!(
-                    place = %bucket.place(),
-                    "objects of the backup were deleted from the bucket, and restore points may be lost; uploading what is missing"
-                ),
+                () = self.until_emptied(&bucket, &mut checks, &mut callers) => {
+                    is_emptied = true;
+                    tracing::error!(
+                        place = %bucket.place(),
+                        "objects of the backup were deleted from the bucket, and restore points may be lost; uploading what is missing"
+                    );
+                }
             }
             lost_ms = now_ms();
             work.remove_details::<BackupCoverage>();
             work.remove_details::<RestorableTime>();
             drop(callers);
+            if is_emptied {
+                keys::rescue_data_keys(&bucket).await;
+            }
         }
     }
 
@@ -181,8 +188,11 @@ impl Archivist {
                         .map(|bucket| (bucket, Ownership::default())),
                     found => found,
                 };
-                if found.is_some() {
+                if let Some((bucket, _)) = &found {
                     history::warn_earlier_builds(&root).await?;
+                    if self.needs_data_keys(bucket) {
+                        format::keys::begin(bucket).await?;
+                    }
                 }
                 Ok::<_, NotAdmitted>(found.map(|(bucket, ownership)| (bucket, ownership, registry)))
             };

@@ -23,6 +23,8 @@ use crate::now_ms;
 pub(crate) struct Tail {
     pub(crate) full_copy: Option<Span>,
     pub(crate) changes: Vec<Span>,
+    /// Whether the group should have a data key and has none: its backup has the previous format, or the key is lost.
+    pub(crate) lacks_key: bool,
 }
 
 impl Tail {
@@ -30,7 +32,7 @@ impl Tail {
         if span.is_full_copy()
             && self.full_copy.is_none_or(|full_copy| full_copy.last.order() < span.last.order())
         {
-            self.full_copy = Some(span);
+            (self.full_copy, self.lacks_key) = (Some(span), false);
             self.changes.retain(|changes| changes.last.at > span.last.at);
         } else if !span.is_full_copy()
             && self.full_copy.is_none_or(|full_copy| full_copy.last.at < span.last.at)
@@ -47,8 +49,11 @@ impl Tail {
 
     /// The time of the oldest data that a restore of the group's latest state reads from batches of
     /// incremental changes; `None` if it reads none. When that data gets too old, the group gets a new full
-    /// copy.
+    /// copy. A group that lacks its key gets one at once.
     pub(crate) fn hot_since_ms(&self) -> Option<u64> {
+        if self.lacks_key {
+            return Some(0);
+        }
         let full_copy = self.full_copy?;
         let spans = self.changes.iter().chain([&full_copy]);
         let hot = spans.filter(|span| span.segment.is_some_and(|segment| !segment.is_cold));

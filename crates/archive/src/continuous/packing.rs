@@ -2,14 +2,13 @@
 //! batch object. Large pieces are set aside to be streamed.
 
 use bytes::Bytes;
-use pontoon_bucket::{Bucket, Upload};
+use pontoon_bucket::{Bucket, Key};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_raft_core::types::GroupId;
 
 use crate::continuous::source::{PayloadReader, Position, Snapshot, Source, UploadError, engine};
 use crate::format::batch::{self, Builder};
-use crate::format::envelope::Owner;
-use crate::format::envelope::{Checksum, Header};
+use crate::format::envelope::{Header, Owner, PieceWriter};
 use crate::format::piece::{Kind, Piece};
 use crate::format::timeline::Sample;
 
@@ -50,6 +49,8 @@ pub(crate) struct Task {
     pub(crate) since: Option<Position>,
     pub(crate) rebase: Option<Rebase>,
     pub(crate) header: Header,
+    /// The key that seals the group's pieces.
+    pub(crate) key: Option<Key>,
     /// Any change that the header's timeline lacks was committed after this time.
     pub(crate) observed_ms: u64,
 }
@@ -61,6 +62,7 @@ pub(crate) struct Receipt {
     pub(crate) leadership: Leadership,
     pub(crate) piece: Piece,
     pub(crate) bytes: u64,
+    pub(crate) is_sealed: bool,
     /// The position from which the group's next incremental backup continues. `None` for an extra full copy,
     /// which is uploaded alongside the incremental backups and does not change where they continue.
     pub(crate) position: Option<Position>,
@@ -79,6 +81,7 @@ pub(crate) struct PackedBatch {
 pub(crate) struct Large {
     pub(crate) receipt: Receipt,
     header: Header,
+    key: Option<Key>,
     /// The start of the backup's payload, which was already read from the replica.
     start: Vec<u8>,
     rest: PayloadReader,
@@ -123,21 +126,22 @@ pub(crate) struct Packed {
 }
 
 /// Reads the next backup of each group in `tasks`, in order, and packs them into batches, with blocking I/O.
-pub(crate) fn pack(tasks: Vec<Task>, slots: Slots) -> Packed {
+pub(crate) fn pack(bucket: &Bucket, tasks: Vec<Task>, slots: Slots) -> Packed {
     let mut packed = Packed { slots, ..Packed::default() };
     for task in tasks {
         let leadership = task.leadership;
         packed.is_full |= packed.hot.batch.len() >= BATCH_BYTES_MAX;
-        let added = if packed.is_full { Err(Skipped::Nothing) } else { packed.add(task) };
+        let added = if packed.is_full { Err(Skipped::Nothing) } else { packed.add(bucket, task) };
         packed.skipped.extend(added.err().map(|why| (leadership, why)));
     }
     packed
 }
 
 impl Packed {
-    fn add(&mut self, mut task: Task) -> Result<(), Skipped> {
+    fn add(&mut self, bucket: &Bucket, mut task: Task) -> Result<(), Skipped> {
         let snapshot = task.source.snapshot(task.term).map_err(Skipped::Failed)?;
         Owner { fence: task.header.fence, is_incoming: task.header.is_incoming } = snapshot.owner();
+        task.header.is_sealed = task.key.is_some();
         let has_moved = task.since.as_ref().map_or(Ok(true), |since| snapshot.is_after(since));
         let (has_moved, mark) = (has_moved.map_err(Skipped::Failed)?, snapshot.position.mark);
         if task.header.timeline.last().is_none_or(|sample| sample.index < mark.moment.index) {
@@ -150,7 +154,7 @@ impl Packed {
             });
         }
         if !has_moved {
-            self.add_rebase(&task, &snapshot);
+            self.add_rebase(bucket, &task, &snapshot);
             return Err(Skipped::Nothing);
         }
         if let Some(since) = &task.since {
@@ -159,20 +163,21 @@ impl Packed {
         let changes = task.since.as_ref().and_then(|since| snapshot.changes(since));
         let is_incremental = changes.is_some();
         let piece = changes.unwrap_or_else(|| snapshot.full_copy());
-        self.add_piece(&task, piece, Some(snapshot.position.clone()), false)?;
+        self.add_piece(bucket, &task, piece, Some(snapshot.position.clone()), false)?;
         if is_incremental {
-            self.add_rebase(&task, &snapshot);
+            self.add_rebase(bucket, &task, &snapshot);
         }
         Ok(())
     }
 
     /// Adds a full copy of the group to a batch, in addition to its incremental backup, if `task.rebase`
     /// requests one. If there is no room, the copy is left for the group's next upload.
-    fn add_rebase(&mut self, task: &Task, snapshot: &Snapshot) {
+    fn add_rebase(&mut self, bucket: &Bucket, task: &Task, snapshot: &Snapshot) {
         let Some(rebase) = task.rebase else { return };
         let is_cold = rebase == Rebase::Age;
         if (if is_cold { &self.cold } else { &self.hot }).batch.len() < OPTIONAL_BYTES_MAX
-            && let Err(Skipped::Failed(error)) = self.add_piece(task, snapshot.full_copy(), None, is_cold)
+            && let Err(Skipped::Failed(error)) =
+                self.add_piece(bucket, task, snapshot.full_copy(), None, is_cold)
         {
             tracing::warn!(group = %task.leadership.group, "cannot make a full copy for the backup: {error}");
         }
@@ -180,6 +185,7 @@ impl Packed {
 
     fn add_piece(
         &mut self,
+        bucket: &Bucket,
         task: &Task,
         (piece, mut rest): (Piece, PayloadReader),
         position: Option<Position>,
@@ -187,13 +193,23 @@ impl Packed {
     ) -> Result<(), Skipped> {
         let expected_bytes = if piece.kind == Kind::Whole { task.source.size_bytes() } else { 0 };
         let is_small = expected_bytes <= if is_cold { COLD_PIECE_BYTES_MAX } else { PIECE_BYTES_MAX as u64 };
-        let (mut receipt, mut start) =
-            (Receipt { leadership: task.leadership, piece, bytes: 0, position }, Vec::new());
+        let (mut receipt, mut start) = (
+            Receipt {
+                leadership: task.leadership,
+                piece,
+                bytes: 0,
+                is_sealed: task.header.is_sealed,
+                position,
+            },
+            Vec::new(),
+        );
         while is_small && start.len() <= PIECE_BYTES_MAX {
             let Some(bytes) = rest.read().map_err(Skipped::Failed)? else {
                 let parcel = if is_cold { &mut self.cold } else { &mut self.hot };
-                parcel.batch.add(task.leadership.group.0, piece, &task.header, &start);
-                receipt.bytes = start.len() as u64;
+                let sealed = task.key.as_ref().map(|key| bucket.part_encoder(key).finish(&start));
+                let payload = sealed.as_deref().unwrap_or(&start);
+                parcel.batch.add(task.leadership.group.0, piece, &task.header, payload);
+                receipt.bytes = payload.len() as u64;
                 parcel.receipts.push(receipt);
                 return Ok(());
             };
@@ -201,7 +217,14 @@ impl Packed {
         }
         let slots = self.slots.of(piece.kind);
         *slots = slots.checked_sub(1).ok_or(Skipped::NoSlot(piece.kind))?;
-        self.large.push(Large { receipt, header: task.header.clone(), start, rest, expected_bytes });
+        self.large.push(Large {
+            receipt,
+            header: task.header.clone(),
+            key: task.key.clone(),
+            start,
+            rest,
+            expected_bytes,
+        });
         Ok(())
     }
 }
@@ -210,38 +233,27 @@ impl Large {
     /// Streams this backup into the object `name`. An incremental backup is written as a batch with one
     /// entry, and a full copy as a plain object.
     pub(crate) async fn upload(self, bucket: &Bucket, name: &str) -> (Receipt, Result<(), UploadError>) {
-        let Self { mut receipt, mut header, start, rest, expected_bytes } = self;
+        let Self { mut receipt, mut header, key, start, rest, expected_bytes } = self;
         if receipt.piece.kind != Kind::Whole {
             header = batch::streamed(receipt.leadership.group.0, receipt.piece, &header);
         }
-        let mut upload = bucket.upload(name, expected_bytes);
-        let result = match stream(&mut upload, name, &header, start, rest).await {
-            Ok(()) => upload.finish().await.map_err(UploadError::from),
-            Err(error) => {
-                upload.abort().await;
-                Err(error)
-            }
-        };
-        let result = result.map(|bytes| receipt.bytes = bytes);
+        let mut writer = PieceWriter::new(bucket, name, header, key.as_ref(), expected_bytes);
+        let written = stream(&mut writer, start, rest).await;
+        let result = writer.end(written).await.map(|bytes| receipt.bytes = bytes);
         (receipt, result)
     }
 }
 
 async fn stream(
-    upload: &mut Upload,
-    name: &str,
-    header: &Header,
+    writer: &mut PieceWriter,
     start: Vec<u8>,
     mut rest: PayloadReader,
 ) -> Result<(), UploadError> {
-    let (mut sum, envelope) = Checksum::begin(name, header);
-    upload.write(envelope).await?;
     let mut next = Some(Bytes::from(start));
     while let Some(bytes) = next {
-        sum.add(&bytes);
-        upload.write(bytes).await?;
+        writer.write(bytes).await?;
         let reading = spawn_blocking(move || rest.read().map(|next| (next, rest)));
         (next, rest) = reading.await.map_err(engine)??;
     }
-    Ok(upload.write(sum.finish()).await?)
+    Ok(())
 }

@@ -8,13 +8,15 @@
 //! The base of an idle group is needed for ever. So a cold segment (one with only full copies) is rewritten
 //! without its stale copies.
 //!
+//! A deleted group's data keys are deleted once its backups are.
+//!
 //! Any other segment keeps its stale backups for as long as one group needs the segment. So the object
 //! `PRUNED` records the cutoff, and readers ignore whatever precedes each group's base at that cutoff.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::TryStreamExt as _;
-use pontoon_bucket::{Bucket, BucketError};
+use pontoon_bucket::{Bucket, BucketError, DIRECTORY_OWNER};
 use pontoon_node::meta::Registry;
 use prost::Message;
 
@@ -88,7 +90,10 @@ pub(crate) async fn prune(
         present.extend(summary.groups.keys());
         summary.spans().for_each(|(group, span)| pass.offer_base(group, span));
     }
-    pass.find_gone(registry, &present);
+    let keys = if bucket.uses_data_keys() { bucket.data_keys().await? } else { BTreeSet::new() };
+    let with_key: BTreeSet<_> =
+        keys.into_iter().map(|key| key.owner).filter(|id| *id != DIRECTORY_OWNER).collect();
+    pass.find_gone(registry, &(&present | &with_key));
     pass.save(false).await?;
 
     let mut summaries = segment::summaries(bucket, old);
@@ -110,6 +115,9 @@ pub(crate) async fn prune(
         }
     }
     pass.prune_copies().await?;
+    for &group in with_key.difference(&present).filter(|group| pass.has_expired(**group)) {
+        bucket.destroy_data_keys(group).await?;
+    }
     for &group in &bucket_view.legacy {
         match pass.bases.get(&group) {
             Some(base) if !compat::groups::reaches_beyond(bucket, group, base.last.at).await? => {
@@ -144,6 +152,11 @@ impl Pass<'_> {
         self.gone.retain(|id, _| !registry.groups.contains_key(id));
     }
 
+    /// Whether the group had been deleted by the cutoff.
+    fn has_expired(&self, group: u64) -> bool {
+        self.gone.get(&group).is_some_and(|since_ms| *since_ms <= self.cutoff_ms)
+    }
+
     fn is_stale(&self, group: u64, span: &Span) -> bool {
         let precedes = |base: &Span| {
             if span.is_full_copy() {
@@ -152,8 +165,7 @@ impl Pass<'_> {
                 span.last.at <= base.last.at
             }
         };
-        self.gone.get(&group).is_some_and(|since_ms| *since_ms <= self.cutoff_ms)
-            || self.bases.get(&group).is_some_and(precedes)
+        self.has_expired(group) || self.bases.get(&group).is_some_and(precedes)
     }
 
     /// Writes the pruning state to the bucket if it has changed. The stored cutoff time advances only if

@@ -374,6 +374,11 @@ impl Progress {
         }
     }
 
+    /// Makes the group due for a full copy, as if its last one had grown too old.
+    pub(crate) fn expire(&mut self) {
+        self.hot_since_ms = Some(0);
+    }
+
     /// Records a failed upload, which the bucket may have stored nevertheless. The next incremental backup
     /// then includes all leases and users, so that a restore can apply it with or without the failed one.
     pub(crate) fn record_failure(&mut self) {

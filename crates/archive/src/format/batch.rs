@@ -26,6 +26,8 @@ pub(crate) struct Entry {
     /// The length of the backup's payload. `None` for a large backup that was streamed before its length was
     /// known; it is the only one in its batch.
     pub(crate) bytes: Option<u64>,
+    /// See [`Header::is_sealed`].
+    pub(crate) is_sealed: bool,
 }
 
 /// Returns the header of a batch that holds a single large backup, which is streamed and so has no recorded
@@ -104,10 +106,18 @@ impl BatchReader {
     }
 
     fn new(bucket: &Bucket, name: &str, mut reader: PieceReader) -> Result<Self, BucketError> {
-        let records = reader.header.take().unwrap_or_default().entries;
+        let Header { entries: records, is_sealed, .. } = reader.header.take().unwrap_or_default();
         let is_alone = records.len() == 1;
         let check = |EntryRecord { group, piece, header, bytes }: EntryRecord| {
-            (is_alone || bytes.is_some()).then_some(Entry { group, piece: piece.piece()?, header, bytes })
+            // The header of a streamed piece is that of its batch.
+            let is_sealed = is_sealed || Header::decode(&header[..]).is_ok_and(|own| own.is_sealed);
+            (is_alone || bytes.is_some()).then_some(Entry {
+                group,
+                piece: piece.piece()?,
+                header,
+                bytes,
+                is_sealed,
+            })
         };
         let entries: Option<Vec<_>> = records.into_iter().map(check).collect();
         let entries = entries.filter(|entries| !entries.is_empty());

@@ -9,7 +9,7 @@
 //! Objects of older stores consist of the payload alone.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use pontoon_bucket::{Bucket, BucketError, Reading};
+use pontoon_bucket::{Bucket, BucketError, Decoder, Encoder, Key, Reading, Upload};
 use pontoon_kv::archive::MOVE_FENCE;
 use pontoon_kv::internal::{Departure, Ownership, Stage};
 use prost::Message;
@@ -45,6 +45,9 @@ pub(crate) struct Header {
     /// See [`Owner::is_incoming`].
     #[prost(bool, tag = "5")]
     pub(crate) is_incoming: bool,
+    /// Whether a data key of the group encrypts the payload. It needs the cluster version 0.5.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_sealed: bool,
 }
 
 impl Header {
@@ -118,8 +121,87 @@ pub(crate) async fn get_message<M: Message + Default>(
     M::decode(payload).map(Some).map_err(|error| damaged(bucket, name, error))
 }
 
+/// Streams one piece into an object of its own.
+pub(crate) struct PieceWriter {
+    upload: Upload,
+    checksum: Checksum,
+    /// The bytes before the payload, until they are written.
+    start: Option<Bytes>,
+    encoder: Option<Encoder>,
+}
+
+impl PieceWriter {
+    /// Begins the object `name`. `key` seals the payload.
+    pub(crate) fn new(
+        bucket: &Bucket,
+        name: &str,
+        header: Header,
+        key: Option<&Key>,
+        expected_bytes: u64,
+    ) -> Self {
+        let (checksum, start) = Checksum::begin(name, &Header { is_sealed: key.is_some(), ..header });
+        // A sealed payload is compressed before it is encrypted.
+        let outer = if key.is_some() { bucket.clone().compressed(false) } else { bucket.clone() };
+        let (upload, encoder) = (outer.upload(name, expected_bytes), key.map(|key| bucket.part_encoder(key)));
+        Self { upload, checksum, start: Some(start), encoder }
+    }
+
+    async fn store(&mut self, bytes: Bytes) -> Result<(), BucketError> {
+        if let Some(start) = self.start.take() {
+            self.upload.write(start).await?;
+        }
+        self.checksum.add(&bytes);
+        self.upload.write(bytes).await
+    }
+
+    pub(crate) async fn write(&mut self, payload: Bytes) -> Result<(), BucketError> {
+        let stored = match &mut self.encoder {
+            Some(encoder) => encoder.push(payload),
+            None => payload,
+        };
+        self.store(stored).await
+    }
+
+    /// Completes the object and returns its stored length, or aborts the upload if writing the payload has failed.
+    pub(crate) async fn end<E: From<BucketError>>(mut self, mut written: Result<(), E>) -> Result<u64, E> {
+        if written.is_ok() {
+            let last = self.encoder.take().map(|encoder| encoder.finish(&[])).unwrap_or_default();
+            written = self.store(last).await.map_err(E::from);
+        }
+        let Self { mut upload, checksum, .. } = self;
+        if written.is_ok() {
+            written = upload.write(checksum.finish()).await.map_err(E::from);
+        }
+        if let Err(error) = written {
+            upload.abort().await;
+            return Err(error);
+        }
+        Ok(upload.finish().await?)
+    }
+}
+
+/// Decrypts a piece's payload if it is sealed, and otherwise passes it on.
+pub(crate) struct Unsealer(Option<Decoder>);
+
+impl Unsealer {
+    /// `name` describes the piece in error messages.
+    pub(crate) fn new(bucket: &Bucket, group: u64, name: &str, is_sealed: bool) -> Self {
+        Self(is_sealed.then(|| bucket.part_decoder(group, name)))
+    }
+
+    /// Consumes stored bytes, and returns the payload's next bytes. `None` marks the end of both, and the caller repeats it
+    /// until it gets `None` back.
+    pub(crate) async fn push(&mut self, stored: Option<Bytes>) -> Result<Option<Bytes>, BucketError> {
+        let Some(decoder) = &mut self.0 else { return Ok(stored) };
+        let is_end = stored.is_none();
+        let plain = decoder.push(stored).await?;
+        self.0.take_if(|_| is_end);
+        Ok(Some(plain))
+    }
+}
+
 /// The running checksum of an object.
-pub(crate) struct Checksum(Context);
+struct Checksum(Context);
 
 impl Checksum {
     fn new(name: &str) -> Self {
@@ -130,7 +212,7 @@ impl Checksum {
 
     /// Starts the checksum of the object `name`. Also returns the bytes before its payload: the magic, the
     /// version and the header.
-    pub(crate) fn begin(name: &str, header: &Header) -> (Self, Bytes) {
+    fn begin(name: &str, header: &Header) -> (Self, Bytes) {
         let header = header.encode_to_vec();
         let mut start = BytesMut::from(&MAGIC[..]);
         start.put_u8(VERSION);
@@ -142,12 +224,12 @@ impl Checksum {
         (sum, start.freeze())
     }
 
-    pub(crate) fn add(&mut self, payload: &[u8]) {
+    fn add(&mut self, payload: &[u8]) {
         self.0.update(payload);
     }
 
     /// Returns the checksum, which is stored as the object's last bytes.
-    pub(crate) fn finish(self) -> Bytes {
+    fn finish(self) -> Bytes {
         Bytes::copy_from_slice(self.0.finish().as_ref())
     }
 }

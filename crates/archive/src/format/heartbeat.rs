@@ -13,7 +13,7 @@ use crate::format::envelope::{get_message, put_message};
 use crate::format::fence::{last_number, object};
 
 const ANCHOR: &str = "HEARTBEAT";
-const HEARTBEATS: &str = "heartbeats";
+pub(crate) const HEARTBEATS: &str = "heartbeats";
 
 /// The interval at which `HEARTBEAT` is replaced. The heartbeats of one interval fit into one page of a listing.
 const ANCHOR_INTERVAL_MS: u64 = 600_000;

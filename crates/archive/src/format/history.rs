@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_bucket::{Bucket, BucketError};
+use pontoon_bucket::{Bucket, BucketError, KEYS_DIRECTORY};
 use pontoon_node::meta::Registry;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ pub struct History {
     /// The random ids of the stores' data directories when this backup began. They distinguish clusters that
     /// have the same id.
     lineages: BTreeSet<String>,
-    /// The id of the key that encrypts the history's objects.
+    /// The id of the operator's key, which wraps the history's data keys and encrypts objects that have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The SHA-256 of this document without this field; older stores write none.
@@ -78,10 +78,10 @@ impl History {
         let bucket = root.below(&name);
         let times = Catalogue::times(&bucket).await?;
         let (Some(first_ms), Some(last_ms)) = (times.first(), times.last()) else { return Ok(None) };
-        if bucket.directories("").await?.len() < 2 {
+        if bucket.directories("").await?.iter().filter(|name| *name != KEYS_DIRECTORY).count() < 2 {
             return Ok(None);
         }
-        let key = bucket.key_of(&Catalogue::object(*last_ms)).await?;
+        let key = bucket.master_key_of(&Catalogue::object(*last_ms)).await?;
         let lineages =
             segment::list(&bucket).await?.keys().map(|segment| format!("{:016x}", segment.writer)).collect();
         let (cluster, began) = (UNKNOWN_CLUSTER.to_owned(), crate::format_time(*first_ms));

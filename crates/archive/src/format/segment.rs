@@ -77,11 +77,21 @@ pub(crate) struct Span {
     pub(crate) segment: Option<Segment>,
     /// The numbers of the batches in `segment` that hold these backups.
     pub(crate) batches: Batches,
+    /// Whether all these backups are known to be sealed. A listing does not tell that of a full copy in `copies/`.
+    pub(crate) is_sealed: bool,
 }
 
 impl Span {
     pub(crate) fn new(piece: Piece, bytes: u64, segment: Option<Segment>) -> Self {
-        Self { first: piece, last: piece, pieces: 1, bytes, segment, batches: Batches::default() }
+        Self {
+            first: piece,
+            last: piece,
+            pieces: 1,
+            bytes,
+            segment,
+            batches: Batches::default(),
+            is_sealed: false,
+        }
     }
 
     pub(crate) fn is_full_copy(&self) -> bool {
@@ -99,6 +109,7 @@ impl Span {
                 span.pieces = span.pieces.saturating_add(next.pieces);
                 span.bytes = span.bytes.saturating_add(next.bytes);
                 span.batches.add(&next.batches);
+                span.is_sealed &= next.is_sealed;
             }
             None => spans.push(next),
         }
@@ -126,6 +137,8 @@ struct SpanRecord {
     bytes: u64,
     #[prost(bytes = "vec", tag = "6")]
     batches: Vec<u8>,
+    #[prost(bool, tag = "7")]
+    is_sealed: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -149,8 +162,15 @@ pub(crate) struct Summary {
 
 impl Summary {
     /// Adds a piece of `group` that the batch `number` of `segment` holds.
-    pub(crate) fn add(&mut self, (segment, number): (Segment, u8), group: u64, piece: Piece, bytes: u64) {
-        let mut span = Span::new(piece, bytes, Some(segment));
+    pub(crate) fn add(
+        &mut self,
+        (segment, number): (Segment, u8),
+        group: u64,
+        piece: Piece,
+        bytes: u64,
+        is_sealed: bool,
+    ) {
+        let mut span = Span { is_sealed, ..Span::new(piece, bytes, Some(segment)) };
         span.batches.insert(number);
         self.batches.insert(number);
         Span::append(self.groups.entry(group).or_default(), span);
@@ -304,6 +324,7 @@ impl Segment {
                 bytes: record.bytes,
                 segment: Some(self),
                 batches,
+                is_sealed: record.is_sealed,
             })
         };
         let mut summary = Summary::default();
@@ -337,7 +358,13 @@ impl Segment {
             match entries {
                 Ok(entries) => {
                     for entry in entries {
-                        summary.add((self, number), entry.group, entry.piece, entry.bytes.unwrap_or(length));
+                        summary.add(
+                            (self, number),
+                            entry.group,
+                            entry.piece,
+                            entry.bytes.unwrap_or(length),
+                            entry.is_sealed,
+                        );
                     }
                 }
                 // The batch was pruned after the listing.
@@ -380,6 +407,7 @@ impl Segment {
             pieces: span.pieces,
             bytes: span.bytes,
             batches: span.batches.0.to_vec(),
+            is_sealed: span.is_sealed,
         };
         let index = Index { spans: summary.spans().map(record).collect() };
         if index.spans.is_empty() { Ok(()) } else { put_message(bucket, &self.index(), &index).await }

@@ -1,6 +1,7 @@
 //! Downloads the pieces of a restore point (a full copy and the incremental backups after it), and joins them
 //! into one saved keyspace or log.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
 
 use bytes::{Buf as _, BytesMut};
@@ -12,7 +13,7 @@ use prost::Message as _;
 
 use crate::format::batch::BatchReader;
 use crate::format::catalogue::SavedGroup;
-use crate::format::envelope::damaged;
+use crate::format::envelope::{Unsealer, damaged};
 use crate::format::piece::{Kind, Piece};
 use crate::reader::restore_point::RestorePoint;
 use crate::reader::stored::Payload;
@@ -198,8 +199,8 @@ async fn feed_all(
     for run in point.plan.pieces.chunk_by(|a, b| a.1 <= SMALL_BYTES && b.1 <= SMALL_BYTES) {
         let open = |&(piece, _): &(Piece, u64)| async move {
             let (_, mut payload) = point.locations.open(bucket, group, &piece).await?;
-            if let Payload::Object(reader) = &mut payload {
-                reader.prefetch(SMALL_BYTES as usize + 1).await?;
+            if let Payload::Object(object) = &mut payload {
+                object.0.prefetch(SMALL_BYTES as usize + 1).await?;
             }
             Ok::<_, BucketError>((piece, payload))
         };
@@ -219,17 +220,25 @@ async fn feed_all(
     Ok(())
 }
 
-/// Downloads a batch, checks its checksum and decodes each of its pieces.
-pub(crate) async fn check_batch(bucket: &Bucket, name: &str) -> Result<(), BucketError> {
+/// Downloads a batch, checks its checksum and decodes each of its pieces, except those of `erased` groups.
+pub(crate) async fn check_batch(
+    bucket: &Bucket,
+    name: &str,
+    erased: &BTreeSet<u64>,
+) -> Result<(), BucketError> {
     let mut reader = BatchReader::open(bucket, name).await?;
     while let Some(entry) = reader.next_entry().await? {
+        if erased.contains(&entry.group) {
+            continue;
+        }
+        let mut unsealer = Unsealer::new(bucket, entry.group, name, entry.is_sealed);
         // The batch header does not say whether a backup belongs to a log or to a keyspace, so try to decode
         // it as both.
         let (piece, mut log) = (entry.piece, JoinedLog::new(io::sink(), entry.piece.revision));
         let mut keyspace = Joined::new(io::sink(), piece.revision, piece.compact_revision);
         keyspace.begin_piece(&piece);
         let (mut as_log, mut as_keyspace) = (Ok(()), Ok(()));
-        while let Some(bytes) = reader.next_bytes().await? {
+        while let Some(bytes) = unsealer.push(reader.next_bytes().await?).await? {
             as_log = as_log.and_then(|()| log.feed_piece(&bytes));
             as_keyspace = as_keyspace.and_then(|()| keyspace.feed_piece(&bytes));
         }

@@ -255,7 +255,7 @@ pub(crate) struct Extract {
 impl Extract {
     /// Returns each backup's group and location, given that `bytes` were written to `file` at `offset`. Advances `offset`.
     pub(crate) fn locate(self, file: &Arc<File>, offset: &mut u64) -> Vec<(u64, (Piece, u64, Location))> {
-        let locate = |Entry { group, piece, header, bytes }| {
+        let locate = |Entry { group, piece, header, bytes, .. }| {
             let Some(bytes) = bytes else {
                 return (group, (piece, STREAMED_BYTES_MIN, Location::Streamed(self.segment, self.number)));
             };

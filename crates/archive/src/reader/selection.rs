@@ -141,8 +141,7 @@ impl Data {
             return Owner::default();
         };
         let Some((piece, _)) = plan.pieces.last() else { return Owner::default() };
-        let opened = locations.open(bucket, group.id, piece).await;
-        opened.ok().and_then(|(header, _)| header).unwrap_or_default().owner()
+        locations.header(bucket, group.id, piece).await.ok().flatten().unwrap_or_default().owner()
     }
 
     /// Whether the backup ends with this state, before the time `until`. It then does not show what was written in between.

@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use crate::compat::groups::pieces;
 use crate::format::chain::Chain;
-use crate::format::envelope::{Header, PieceReader, damaged};
+use crate::format::envelope::{Header, PieceReader, Unsealer, damaged};
 use crate::format::piece::{Kind, Piece};
 use crate::format::segment::Segment;
 
@@ -44,7 +44,7 @@ impl Eq for Locations {}
 
 /// A reader of the payload of one full or incremental backup.
 pub(crate) enum Payload {
-    Object(Box<PieceReader>),
+    Object(Box<(PieceReader, Unsealer)>),
     Memory(Option<Bytes>),
 }
 
@@ -52,7 +52,10 @@ impl Payload {
     /// Returns the next bytes, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, BucketError> {
         match self {
-            Self::Object(reader) => reader.next().await,
+            Self::Object(object) => {
+                let (reader, unsealer) = &mut **object;
+                unsealer.push(reader.next().await?).await
+            }
             Self::Memory(bytes) => Ok(bytes.take()),
         }
     }
@@ -100,9 +103,40 @@ impl Locations {
         group: u64,
         piece: &Piece,
     ) -> Result<(Option<Header>, Payload), BucketError> {
+        let (header, mut payload) = self.open_stored(bucket, group, piece).await?;
+        if let Payload::Memory(bytes) = &mut payload
+            && header.as_ref().is_some_and(|header| header.is_sealed)
+        {
+            let mut decoder = bucket.part_decoder(group, &self.name(group, piece));
+            *bytes = Some([decoder.push(bytes.take()).await?, decoder.push(None).await?].concat().into());
+        }
+        Ok((header, payload))
+    }
+
+    /// Reads the header of one full or incremental backup. That needs no key of the group.
+    pub(crate) async fn header(
+        &self,
+        bucket: &Bucket,
+        group: u64,
+        piece: &Piece,
+    ) -> Result<Option<Header>, BucketError> {
+        Ok(self.open_stored(bucket, group, piece).await?.0)
+    }
+
+    /// Like [`Self::open`], but a payload in memory stays sealed.
+    async fn open_stored(
+        &self,
+        bucket: &Bucket,
+        group: u64,
+        piece: &Piece,
+    ) -> Result<(Option<Header>, Payload), BucketError> {
         let Some((bytes, Location::Spooled { file, offset, header_bytes })) = self.find(piece) else {
-            let mut reader = PieceReader::open(bucket, self.name(group, piece)).await?;
-            return Ok((reader.header.take(), Payload::Object(Box::new(reader))));
+            let name = self.name(group, piece);
+            let mut reader = PieceReader::open(bucket, name.clone()).await?;
+            let header = reader.header.take();
+            let unsealer =
+                Unsealer::new(bucket, group, &name, header.as_ref().is_some_and(|it| it.is_sealed));
+            return Ok((header, Payload::Object(Box::new((reader, unsealer)))));
         };
         let mut header = vec![0; header_bytes + bytes as usize];
         file.read_exact_at(&mut header, *offset).map_err(|error| spool_error(bucket, &error))?;
@@ -153,6 +187,6 @@ impl Stored<'_> {
     }
 
     pub(crate) async fn header(&self, piece: &Piece) -> Result<Option<Header>, BucketError> {
-        Ok(self.locations.open(self.bucket, self.group, piece).await?.0)
+        self.locations.header(self.bucket, self.group, piece).await
     }
 }

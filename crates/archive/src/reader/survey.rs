@@ -11,6 +11,7 @@ use crate::continuous::pruning;
 use crate::format::SAFE_BUMP;
 use crate::format::catalogue::SavedGroup;
 use crate::format::chain::Chain;
+use crate::format::keys;
 use crate::format::piece::{self, Kind, Piece};
 use crate::format::segment::{self, Method, Span};
 use crate::reader::assembly::{AssemblyError, assemble, check_batch};
@@ -252,7 +253,7 @@ pub struct CheckedBatches {
 /// # Errors
 /// The bucket cannot be read.
 pub async fn verify_batches(bucket: &Bucket, group: Option<u64>) -> Result<CheckedBatches, BucketError> {
-    let mut checked = CheckedBatches::default();
+    let (mut checked, erased) = (CheckedBatches::default(), &keys::erased(bucket).await?);
     for (segment, has_index) in segment::list(bucket).await? {
         let summary = segment.summary(bucket, Method::CheckedIndex.if_indexed(has_index)).await?;
         let groups_in = |number: u8| {
@@ -261,7 +262,8 @@ pub async fn verify_batches(bucket: &Bucket, group: Option<u64>) -> Result<Check
         };
         let numbers: Vec<_> =
             summary.batches.iter().filter(|n| group.is_none_or(|id| groups_in(*n).contains(&id))).collect();
-        let check = |number| async move { (number, check_batch(bucket, &segment.batch(number)).await) };
+        let check =
+            |number| async move { (number, check_batch(bucket, &segment.batch(number), erased).await) };
         let mut results = stream::iter(numbers).map(check).buffered(CONCURRENT_CHECKS);
         while let Some((number, result)) = results.next().await {
             checked.count += 1;

@@ -166,7 +166,7 @@ impl Tail {
                 // A batch under an unknown key is intact, and is read once the store has that key.
                 Err(error)
                     if error.is_unusable()
-                        && bucket.has_key(bucket.key_of(&segment.batch(number)).await?.as_deref()) =>
+                        && bucket.has_key(bucket.master_key_of(&segment.batch(number)).await?.as_deref()) =>
                 {
                     tracing::error!("the standby skips a batch: {error}");
                 }

@@ -15,11 +15,11 @@ pub(crate) enum InspectCommand {
     List(InspectArgs),
     /// Read every object of a backup and check it; exits with 1 if one is damaged or missing
     Verify(InspectArgs),
-    /// Encrypt every object with the first key of --encryption-key, so that the file's other keys can be destroyed
+    /// Wrap the data keys with the first key of --encryption-key, so that the file's other keys can be destroyed
     Rekey {
         #[command(flatten)]
         args: InspectArgs,
-        /// Count the objects that have another key, and change nothing
+        /// Count what has another key, and change nothing
         #[arg(long)]
         dry_run: bool,
     },
@@ -51,8 +51,8 @@ pub(super) async fn run(command: InspectCommand, access: Access, global: &Global
                 |it| {
                     let verb = if dry_run { "would be" } else { "are" };
                     format!(
-                        "{} objects of history {} {verb} encrypted again, with the key {}",
-                        it.objects, it.history, it.key
+                        "{} data keys and {} objects of the previous format in history {} {verb} encrypted again, with the key {}",
+                        it.data_keys, it.objects, it.history, it.key
                     )
                 },
             );

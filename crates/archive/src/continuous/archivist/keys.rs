@@ -11,7 +11,8 @@ use pontoon_node::meta::internal::BackupKeys;
 use pontoon_node::meta::{ClusterVersion, ControlCommand, Registry};
 
 use super::{Archivist, RETRY_DELAY};
-use crate::format::history;
+use crate::format::catalogue::Catalogue;
+use crate::format::{history, keys};
 
 /// The exceptions that the operator has made from the rule that a store uploads only with the backup's current key.
 #[derive(Clone, Debug, Default)]
@@ -65,7 +66,27 @@ impl KeyPolicy {
     }
 }
 
+/// Stores this store's data keys again after a history has lost its oldest objects, as to a lifecycle rule. The remaining objects
+/// need those keys.
+pub(super) async fn rescue_data_keys(history: &Bucket) {
+    let rescue = || async {
+        if history.uses_data_keys() && !Catalogue::times(history).await?.is_empty() {
+            keys::repair(history).await?;
+        }
+        Ok::<_, BucketError>(())
+    };
+    while let Err(error) = rescue().await {
+        tracing::warn!("cannot check the backup's data keys: {error}");
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
 impl Archivist {
+    /// Whether uploads to `bucket` must be sealed with data keys.
+    pub(super) fn needs_data_keys(&self, bucket: &Bucket) -> bool {
+        self.registry.borrow().version() >= ClusterVersion::V0_5 && bucket.key_id().is_some()
+    }
+
     /// Returns the client with which this store may upload, after it has recorded that client's key.
     pub(super) async fn admit(&self, registry: &Registry) -> Result<Bucket, NotAdmitted> {
         let keys = match registry.backup_keys() {
@@ -113,17 +134,8 @@ impl Archivist {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_bucket::Key;
-
     use super::*;
-
-    /// Returns a client whose key file has one line for each hexadecimal digit of `keys`.
-    fn bucket(keys: &str) -> Bucket {
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        let lines: Vec<_> = keys.chars().map(|digit| digit.to_string().repeat(64)).collect();
-        std::fs::write(&file, lines.join("\n")).expect("written");
-        Bucket::in_memory(&"s3://b".parse().expect("a URL"), Key::load(file.path()).ok())
-    }
+    use crate::format::keys::tests::bucket;
 
     #[test]
     fn a_store_uploads_only_with_the_current_key_or_its_successor() {

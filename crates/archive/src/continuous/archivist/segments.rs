@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pontoon_platform::time::Instant;
 
-use crate::format::piece::Piece;
+use crate::continuous::packing::Receipt;
 use crate::format::segment::{Segment, Summary};
 use crate::now_ms;
 
@@ -78,10 +78,11 @@ impl Segments {
     }
 
     /// Records a piece of a batch that was uploaded successfully, for the segment's index.
-    pub(super) fn record(&mut self, batch: (Segment, u8), group: u64, piece: Piece, bytes: u64) {
+    pub(super) fn record(&mut self, batch: (Segment, u8), receipt: &Receipt) {
         // The pruner may rewrite the only batch of a cold segment, so its index is made from the stored header.
         if !batch.0.is_cold {
-            self.uploaded.entry(batch.0).or_default().add(batch, group, piece, bytes);
+            let Receipt { leadership, piece, bytes, is_sealed, .. } = *receipt;
+            self.uploaded.entry(batch.0).or_default().add(batch, leadership.group.0, piece, bytes, is_sealed);
         }
     }
 

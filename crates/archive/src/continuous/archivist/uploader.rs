@@ -30,8 +30,10 @@ use crate::format::segment::{SEGMENT_AGE_MAX, Segment};
 use crate::format::timeline::{Sample, Timeline, next_second_ms};
 use crate::now_ms;
 use crate::startup::{STALLED_AFTER, stalled};
+use data_keys::DataKeys;
 use maintenance::Maintenance;
 
+mod data_keys;
 mod maintenance;
 
 /// The limits on concurrent uploads of large full copies and of large incremental backups. Each upload takes
@@ -76,12 +78,13 @@ enum Target {
     Copy,
 }
 
-/// The result of one of the uploader's jobs: packing a batch, uploading an object, or background maintenance.
+/// The result of one of the uploader's jobs: packing a batch, uploading an object, obtaining keys, or background maintenance.
 enum Done {
     Packed(Instant, Box<Packed>),
     /// An upload has finished. The fields are the time at which its groups were read, the kind of object, the
     /// metadata of the backups in it, and the result.
     Uploaded(Instant, Target, Vec<Receipt>, Result<(), UploadError>),
+    Keys(data_keys::Fetched),
     Maintained(maintenance::Done),
 }
 
@@ -112,6 +115,7 @@ pub(super) struct Uploader<'a> {
     /// The earliest time at which to start the next shared batch (one object with the backups of many
     /// groups).
     next_batch: Instant,
+    keys: DataKeys,
     maintenance: Maintenance,
 }
 
@@ -145,6 +149,7 @@ impl<'a> Uploader<'a> {
             batch_since: None,
             is_cold_in_flight: false,
             next_batch: Instant::now(),
+            keys: DataKeys::default(),
             maintenance: Maintenance::new(period),
         }
     }
@@ -168,7 +173,8 @@ impl<'a> Uploader<'a> {
                     continue;
                 }
             }
-            let due = self.sample();
+            let mut due = self.sample();
+            self.await_keys(&mut due);
             has_polled =
                 self.batch_since.is_none() && self.next_batch <= Instant::now() && !self.start_batch(due);
             self.maintain();
@@ -255,6 +261,7 @@ impl<'a> Uploader<'a> {
             group.timeline.observe(Sample { from_ms, at_ms, revision, index });
             if group.progress.is_none() {
                 group.progress = self.maintenance.progress(id, group, revision);
+                group.is_aged = archivist.is_aged(group.progress.as_ref().and_then(|it| it.hot_since_ms));
                 if let Some(last) = group.progress.as_mut().and_then(|progress| progress.last.as_mut()) {
                     last.may_be_incoming = archivist.registry.borrow().restore_source(id.0).is_some();
                 }
@@ -299,15 +306,16 @@ impl<'a> Uploader<'a> {
             (group.is_busy, group.needs_slot) = (true, None);
             let leadership = Leadership { group: id, number: group.leadership };
             let (since, observed_ms) = (progress.last.clone(), self.coverage.reading(id));
-            Some(Task { leadership, term: group.term, source, since, rebase, header, observed_ms })
+            let key = self.keys.by_group.get(&id).cloned();
+            Some(Task { leadership, term: group.term, source, since, rebase, header, key, observed_ms })
         };
         let tasks: Vec<_> = due.into_iter().filter_map(task).collect();
         if tasks.is_empty() {
             return false;
         }
-        let (began, slots) = (Instant::now(), self.slots);
+        let (began, slots, bucket) = (Instant::now(), self.slots, self.bucket.clone());
         (self.batch_since, self.next_batch) = (Some(began), began + self.interval);
-        spawn_blocking_in(&mut self.jobs, move || Done::Packed(began, Box::new(pack(tasks, slots))));
+        spawn_blocking_in(&mut self.jobs, move || Done::Packed(began, Box::new(pack(&bucket, tasks, slots))));
         true
     }
 
@@ -327,6 +335,7 @@ impl<'a> Uploader<'a> {
                 self.archivist.count_upload(self.work);
                 self.finish_upload(began, target, receipts, &result);
             }
+            Done::Keys(fetched) => self.finish_keys(fetched),
             Done::Maintained(done) => self.finish_maintenance(done),
         }
     }
@@ -408,18 +417,13 @@ impl<'a> Uploader<'a> {
         let mut is_hot = false;
         if let Target::Shared(segment, number) | Target::Streamed(segment, number) = target {
             for receipt in receipts.iter().filter(|_| result.is_ok()) {
-                self.segments.record(
-                    (segment, number),
-                    receipt.leadership.group.0,
-                    receipt.piece,
-                    receipt.bytes,
-                );
+                self.segments.record((segment, number), receipt);
             }
             self.segments.end_upload(segment);
             is_hot = !segment.is_cold;
         }
         let (archivist, groups, mut is_new_error) = (self.archivist, receipts.len(), false);
-        for Receipt { leadership, piece, bytes, position } in receipts {
+        for Receipt { leadership, piece, bytes, position, .. } in receipts {
             let Some(group) = self.group(leadership) else { continue };
             *(if position.is_some() { &mut group.is_busy } else { &mut group.is_copying }) = false;
             if let Err(error) = result {
@@ -463,7 +467,10 @@ impl<'a> Uploader<'a> {
         let done = self.groups.len() - pending().filter(|group| group.behind.is_some()).count();
         self.work.at(done as u64, self.groups.len() as u64, "keyspaces");
         self.work.behind(behind.map_or(Duration::ZERO, |since| since.elapsed()));
-        let is_stalled = self.batch_since.is_some_and(|since| since.elapsed() > STALLED_AFTER);
+        let is_stalled = [self.batch_since, self.keys.fetching_since]
+            .iter()
+            .flatten()
+            .any(|since| since.elapsed() > STALLED_AFTER);
         let trouble = (self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone())
             .or_else(|| self.maintenance.trouble.clone())
             .or_else(|| pending().find_map(|group| group.trouble.clone()))

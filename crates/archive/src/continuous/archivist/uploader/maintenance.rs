@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_bucket::BucketError;
+use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 use pontoon_node::Need;
 use pontoon_node::meta::META_GROUP;
@@ -16,6 +16,7 @@ use crate::continuous::bucket_view::BucketView;
 use crate::continuous::packing::Leadership;
 use crate::continuous::pruning;
 use crate::continuous::source::Progress;
+use crate::format::keys;
 
 /// The most revisions that a group's new leader may upload a second time because its cached summary of the
 /// bucket is stale. If the group is further ahead of that summary, the leader refreshes the summary first.
@@ -95,6 +96,21 @@ impl Maintenance {
     }
 }
 
+/// Compares the bucket's indexes with its listings, and repairs the data keys if the backup needs any.
+async fn check(
+    bucket: Bucket,
+    window_ms: u64,
+    pause: Duration,
+    needs_keys: bool,
+) -> Result<BucketView, BucketError> {
+    let mut bucket_view = BucketView::check(&bucket, window_ms, pause).await?;
+    if needs_keys {
+        let with_key = keys::repair(&bucket).await?;
+        bucket_view.groups.iter_mut().for_each(|(id, tail)| tail.lacks_key = !with_key.contains(id));
+    }
+    Ok(bucket_view)
+}
+
 impl Uploader<'_> {
     fn spawn(&mut self, job: impl Future<Output = Done> + Send + 'static) {
         self.jobs.spawn(async move { super::Done::Maintained(job.await) });
@@ -124,10 +140,12 @@ impl Uploader<'_> {
             });
         }
         if checks {
+            self.forget_deleted_keys();
             let (bucket, confirmed) = (self.bucket.clone(), self.confirmed());
+            let needs_keys = self.archivist.needs_data_keys(&bucket);
             let pause = (self.archivist.check_period() / 8).min(CHECK_DURATION_MAX) / 256;
             self.spawn(async move {
-                Done::Checked(now, confirmed, BucketView::check(&bucket, window_ms, pause).await)
+                Done::Checked(now, confirmed, check(bucket, window_ms, pause, needs_keys).await)
             });
         }
         if !self.maintenance.is_indexing
@@ -210,7 +228,10 @@ impl Uploader<'_> {
                 "objects of the backup are missing in the bucket; uploading these groups again"
             );
         }
-        for group in self.groups.values_mut() {
+        for (id, group) in &mut self.groups {
+            if bucket_view.groups.get(&id.0).is_some_and(|tail| tail.lacks_key) {
+                group.progress.iter_mut().for_each(Progress::expire);
+            }
             group.is_aged =
                 self.archivist.is_aged(group.progress.as_ref().and_then(|progress| progress.hot_since_ms));
         }
