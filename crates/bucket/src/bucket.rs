@@ -107,7 +107,20 @@ impl Bucket {
         Self { keys: None, ..self.clone().compressed(false) }
     }
 
-    /// Returns a client that encrypts with the key that has this id; `None` if this client lacks that key.
+    /// Replaces the operator's keys, in this client and all that share its origin. Does nothing if the client has no key.
+    pub fn replace_keys(&self, new: Key) {
+        if let Some(keys) = &self.keys {
+            *keys.masters() = new;
+        }
+    }
+
+    /// The ids of the operator's keys, in the order of their file.
+    #[must_use]
+    pub fn key_ids(&self) -> Vec<String> {
+        self.keys.as_ref().map(|keys| keys.masters().ids()).unwrap_or_default()
+    }
+
+    /// Returns a client that keeps encrypting with the key that has this id; `None` if this client lacks that key.
     #[must_use]
     pub fn encrypting_with(&self, id: &str) -> Option<Self> {
         Some(Self { keys: Some(self.keys.as_ref()?.encrypting_with(id)?), ..self.clone() })

@@ -11,14 +11,21 @@ pub const DIRECTORY_OWNER: u64 = 0;
 /// Clones share their keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Keyring {
-    masters: Key,
+    /// The contents of the operator's key file.
+    masters: Arc<Mutex<Key>>,
+    /// The operator's key that encrypts, if it is not whichever comes first in `masters`.
+    pinned: Option<Key>,
     /// The data keys of one directory, by owner. The first of an owner's keys encrypts.
     data_keys: Arc<Mutex<BTreeMap<u64, Vec<Key>>>>,
 }
 
 impl Keyring {
     pub(crate) fn new(masters: Key) -> Self {
-        Self { masters, data_keys: Arc::default() }
+        Self { masters: Arc::new(Mutex::new(masters)), pinned: None, data_keys: Arc::default() }
+    }
+
+    pub(crate) fn masters(&self) -> MutexGuard<'_, Key> {
+        self.masters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the keyring of another directory, which has data keys of its own.
@@ -28,16 +35,16 @@ impl Keyring {
 
     /// Returns a keyring that encrypts with the operator's key of this id.
     pub(crate) fn encrypting_with(&self, id: &str) -> Option<Self> {
-        Some(Self { masters: self.masters.encrypting_with(id)?, ..self.clone() })
+        Some(Self { pinned: Some(self.find_master(id)?), ..self.clone() })
     }
 
     /// The operator's key that wraps data keys.
     pub(crate) fn master(&self) -> Key {
-        self.masters.clone()
+        self.pinned.clone().unwrap_or_else(|| self.masters().clone())
     }
 
     pub(crate) fn find_master(&self, id: &str) -> Option<Key> {
-        self.masters.find(id).cloned()
+        self.masters().find(id).cloned()
     }
 
     pub(crate) fn data_keys(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<Key>>> {

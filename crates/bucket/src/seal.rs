@@ -120,10 +120,10 @@ impl Key {
         std::iter::once(self).chain(&self.others).find(|key| key.has_id(id))
     }
 
-    /// Returns the same keys, of which the one with this id encrypts.
-    pub(crate) fn encrypting_with(&self, id: &str) -> Option<Self> {
-        let all = std::iter::once(self).chain(&self.others).map(|key| Self::new(key.secret));
-        Some(Self { others: all.collect(), ..self.find(id)?.clone() })
+    /// The ids of this key and of those that only decrypt.
+    #[must_use]
+    pub fn ids(&self) -> Vec<String> {
+        std::iter::once(self).chain(&self.others).map(Self::id).collect()
     }
 
     fn parse_line(text: &str) -> Option<Self> {

@@ -41,6 +41,7 @@ use peers::PeerServer;
 
 mod end;
 mod exposure;
+mod key_file;
 mod open;
 mod peers;
 mod placement;
@@ -231,6 +232,7 @@ impl RunningStore {
                 keys: archive.keys.clone(),
                 keep: archive.keep,
             };
+            runtime.background(key_file::watch(archive.key_file.clone(), archive.bucket.clone()));
             // The backup hashes, compresses and encrypts objects of many megabytes.
             let backup = archivist.run_in_cluster(archive.interval, standby::ask_health(admin.clone()));
             let backup = side_runtime::spawn("backup", backup, runtime.stop.clone());
@@ -259,6 +261,7 @@ impl RunningStore {
         let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.audit_log));
         runtime.background(writer.run(server.inside(AUDIT_NAME)));
         if let Some(of) = config.standby.clone() {
+            runtime.background(key_file::watch(of.key_file, of.bucket.clone()));
             let (registry, session) = (runtime.registry.clone(), standby::session(&server));
             let task =
                 StandbyTask::new(node.clone(), engine.clone(), registry, session, of.bucket, of.history);

@@ -121,6 +121,7 @@ impl Archivist {
     async fn write_history(&self, work: &Work, peers: &Peers, interval: Duration) {
         let ((sender, mut checks), mut lost_ms) = (mpsc::channel(HISTORY_CHECKS_MAX), 0);
         loop {
+            let key_ids = self.bucket.key_ids();
             let (bucket, ownership, registry) = self.attach(work).await;
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
             self.count_upload(work);
@@ -134,7 +135,7 @@ impl Archivist {
                 () = Uploader::new(self, bucket.clone(), work, shared.clone(), coverage, interval).run() => {}
                 () = self.maintain_catalogues(&bucket, work, &shared.0, &shared.1) => {}
                 () = self.obey_fences(&bucket, ownership, work, peers) => {}
-                () = self.until_key_changes(&bucket, registry) => tracing::info!("the backup's key has changed"),
+                () = self.until_key_changes(&bucket, registry, key_ids) => tracing::info!("the backup's key has changed"),
                 () = self.until_emptied(&bucket, &mut checks, &mut callers) => {
                     is_emptied = true;
                     tracing::error!(
@@ -182,7 +183,7 @@ impl Archivist {
                 let (own, may_begin) =
                     (self.node.identity().lineage, is_current && self.node.leads(META_GROUP));
                 let root = self.admit(&registry).await?;
-                let found = match early.filter(|_| root.key_id() == self.bucket.key_id()) {
+                let found = match early.filter(|(early, _)| early.key_id() == root.key_id()) {
                     None => history::attach(&root, self.cluster, &registry, own, may_begin)
                         .await?
                         .map(|bucket| (bucket, Ownership::default())),

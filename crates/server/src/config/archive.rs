@@ -26,7 +26,7 @@ pub(crate) struct ArchiveArgs {
     pub(crate) backup_interval: Duration,
 
     /// Encrypt the backup with the key in this file: 32 bytes, as written by `openssl rand -hex 32`; keys on further lines only
-    /// decrypt
+    /// decrypt, and the store rereads the file when it changes
     #[arg(long, value_name = "FILE")]
     pub(crate) encryption_key: Option<PathBuf>,
 
@@ -63,6 +63,7 @@ fn interval(text: &str) -> Result<Duration, String> {
 #[derive(Clone, Debug)]
 pub(crate) struct Archive {
     pub(crate) bucket: Bucket,
+    pub(crate) key_file: Option<PathBuf>,
     pub(crate) keys: KeyPolicy,
     pub(crate) keep: Duration,
     pub(crate) interval: Duration,
@@ -91,16 +92,18 @@ impl Archive {
 #[derive(Clone, Debug)]
 pub(crate) struct Standby {
     pub(crate) bucket: Bucket,
+    pub(crate) key_file: Option<PathBuf>,
     pub(crate) history: Option<String>,
 }
 
 impl ArchiveArgs {
+    fn key_file(&self) -> Option<PathBuf> {
+        self.backup_key.clone().or_else(|| self.encryption_key.clone())
+    }
+
     fn open(&self, flag: &str, place: &BucketUrl) -> Result<Bucket, UsageError> {
-        let (key_flag, path) = match &self.backup_key {
-            Some(path) => ("--backup-key", Some(path)),
-            None => ("--encryption-key", self.encryption_key.as_ref()),
-        };
-        let key = path.map(|path| Key::load(path)).transpose();
+        let key_flag = if self.backup_key.is_some() { "--backup-key" } else { "--encryption-key" };
+        let key = self.key_file().as_deref().map(Key::load).transpose();
         let key = key.map_err(|error| UsageError::new(format!("{key_flag}: {error}")))?;
         Bucket::open(place, key, &|name| std::env::var(name).ok())
             .map_err(|error| UsageError::new(format!("{flag}: {error}")))
@@ -113,7 +116,11 @@ impl ArchiveArgs {
 /// As for [`archive`].
 pub(crate) fn standby(args: &ArchiveArgs) -> Result<Option<Standby>, UsageError> {
     let Some(place) = &args.standby_of else { return Ok(None) };
-    Ok(Some(Standby { bucket: args.open("--standby-of", place)?, history: args.standby_history.clone() }))
+    Ok(Some(Standby {
+        bucket: args.open("--standby-of", place)?,
+        key_file: args.key_file(),
+        history: args.standby_history.clone(),
+    }))
 }
 
 /// Opens the bucket of the backup, if the flags name one.
@@ -129,6 +136,7 @@ pub(crate) fn archive(args: &ArchiveArgs) -> Result<Option<Archive>, UsageError>
     };
     Ok(Some(Archive {
         bucket: args.open("--backup-to", place)?,
+        key_file: args.key_file(),
         keys: KeyPolicy { allows_unencrypted: args.unencrypted, abandoned: args.abandon_key.clone() },
         keep: args.backup_keep,
         interval: args.backup_interval,

@@ -42,14 +42,8 @@ impl Config {
             ("watch-progress-interval", format!("{:?}", limits.watch_progress_interval)),
             ("auto-compaction-retention", or_off(retention)),
             ("backup-to", or_off(archive.map(|archive| archive.bucket.place()))),
-            (
-                "backup-key",
-                or_off(
-                    archive
-                        .and_then(|archive| archive.bucket.key_id())
-                        .map(|id| format!("the key with id {id}")),
-                ),
-            ),
+            // The key itself changes while the store runs, and the registry keeps a wrong one out.
+            ("encryption-key", is_set(archive.is_some_and(|archive| archive.key_file.is_some()))),
             ("backup-keep", or_off(archive.map(|archive| format!("{:?}", archive.keep)))),
             ("rebuild-after", or_off(self.placement.rebuild_after.0.map(|after| format!("{after:?}")))),
             ("lease-reads", self.lease_reads.to_string()),

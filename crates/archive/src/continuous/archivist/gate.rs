@@ -63,7 +63,11 @@ impl Archivist {
         if read.is_none() && !gate.has_standby() {
             return None;
         }
-        let Some(history) = history::attach(&self.bucket, self.cluster, &registry, own, false).await.ok()?
+        let root = self.bucket.key_id().and_then(|id| self.bucket.encrypting_with(&id));
+        let Some(history) =
+            history::attach(root.as_ref().unwrap_or(&self.bucket), self.cluster, &registry, own, false)
+                .await
+                .ok()?
         else {
             // A store that knows of a standby may lack the history's key.
             read.into_iter().filter(|_| !gate.has_standby()).for_each(|read| gate.open(read));

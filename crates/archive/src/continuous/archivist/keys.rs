@@ -57,11 +57,13 @@ impl KeyPolicy {
             || with_current.is_some()
             || self.abandoned.as_ref() == Some(&keys.current);
         match first {
-            // During a rotation, a store that has not been restarted yet has the new key on a later line.
+            // During a rotation, a store whose file has not been reordered yet has the new key on a later line.
             Some(first) if keys.retired.contains(&first) => with_current.ok_or(Refusal::Retired(first)),
             _ if !may_replace => Err(Refusal::Missing(keys.current.clone())),
             None if !self.allows_unencrypted => Err(Refusal::NoKey),
-            _ => Ok(bucket.clone()),
+            None => Ok(bucket.clone()),
+            // The key file may change at any time, and its next first key is not admitted yet.
+            Some(first) => bucket.encrypting_with(&first).ok_or(Refusal::Missing(first)),
         }
     }
 }
@@ -111,21 +113,37 @@ impl Archivist {
         Ok(bucket)
     }
 
-    /// Completes when the store may no longer upload with the key of `bucket`, which was admitted for `registry`. Records
+    /// Completes when the store may no longer upload to `bucket` with its key, which was admitted for `registry`. Records
     /// that key once the upgrade is finalized.
-    pub(super) async fn until_key_changes(&self, bucket: &Bucket, registry: Arc<Registry>) {
-        let inputs = |registry: &Registry| (registry.version(), registry.backup_keys().cloned());
-        let mut decided = inputs(&registry);
+    pub(super) async fn until_key_changes(
+        &self,
+        bucket: &Bucket,
+        registry: Arc<Registry>,
+        key_ids: Vec<String>,
+    ) {
+        let inputs =
+            |registry: &Registry, key_ids| (registry.version(), registry.backup_keys().cloned(), key_ids);
+        let mut decided = inputs(&registry, key_ids);
         drop(registry);
         loop {
             tokio::time::sleep(RETRY_DELAY).await;
             let registry = Arc::clone(&self.registry.borrow());
-            if inputs(&registry) == decided {
+            let current = inputs(&registry, self.bucket.key_ids());
+            if current == decided {
                 continue;
             }
-            match self.admit(&registry).await {
-                Ok(admitted) if admitted.key_id() == bucket.key_id() => decided = inputs(&registry),
-                Ok(_) | Err(NotAdmitted::Refused(_)) => return,
+            let is_unchanged = async {
+                let (root, own) = (self.admit(&registry).await?, self.node.identity().lineage);
+                if root.key_id() != bucket.key_id() {
+                    return Ok(false);
+                }
+                // A history is found only with its key, which may have been removed from the file.
+                let found = history::attach(&root, self.cluster, &registry, own, false).await?;
+                Ok(found.is_some_and(|it| it.place() == bucket.place()))
+            };
+            match is_unchanged.await {
+                Ok(true) => decided = current,
+                Ok(false) | Err(NotAdmitted::Refused(_)) => return,
                 Err(NotAdmitted::Bucket(_) | NotAdmitted::NotRecorded(_)) => {}
             }
         }

@@ -1,15 +1,17 @@
 //! A backup to a bucket has a key unless the operator has declined one, and no store uploads with another key.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use pontoon_archive::histories;
 use pontoon_bucket::Key;
-use pontoon_harness::{Cli, Cluster, Stage, files, retry};
+use pontoon_harness::{Cli, Cluster, Stage, files, retry, until};
 
-use super::disaster::write;
+use super::disaster::{read, write};
+use super::standby::until_followed;
 use super::text;
 
-/// A cluster whose stores read their keys from one file when they start.
+/// A cluster whose stores read their keys from one file.
 struct Scene {
     cluster: Cluster,
     stage: Stage,
@@ -38,7 +40,7 @@ impl Scene {
         self.cluster.cli(0)
     }
 
-    /// Sets the keys and the further flags of the stores that start from now on.
+    /// Sets the keys of all stores, and the further flags of those that start from now on.
     fn configure(&mut self, keys: &str, flags: &[&str]) {
         std::fs::write(&self.key_file, key_lines(keys)).expect("written");
         let key = (!keys.is_empty()).then(|| format!("--encryption-key={}", text(&self.key_file)));
@@ -53,8 +55,8 @@ impl Scene {
     }
 
     fn restart(&mut self, keys: &str, flags: &[&str]) {
-        self.configure(keys, flags);
         self.stop();
+        self.configure(keys, flags);
         self.cluster.restart_all();
     }
 
@@ -88,6 +90,12 @@ impl Scene {
             last.is_some_and(|range| range["last_revision"] == revision).then_some(()).ok_or(error)
         })
         .await;
+    }
+
+    /// Returns the contents of the objects whose paths contain `part`.
+    fn objects(&self, part: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+        let read = |path: PathBuf| Some((path.clone(), std::fs::read(path).ok()?));
+        files(&self.stage.server.objects(), part).into_iter().filter_map(read).collect()
     }
 
     /// Restarts the only store, and checks that it serves, adds nothing to the bucket, and says why.
@@ -166,13 +174,52 @@ async fn running_stores_follow_the_first_one_to_a_new_key() {
     let mut scene = Scene::new(3, &[]);
     scene.restart("ab", &[]);
     scene.uploads("a").await;
-    scene.configure("ba", &[]);
+    *scene.cluster.extra_mut() = [scene.flags.clone(), vec![scene.key_flag("ba")]].concat();
     scene.cluster.kill(2);
     scene.cluster.restart(2);
     for store in [0, 1] {
-        pontoon_harness::until("the new key", || scene.cluster.log(store).contains("key has changed")).await;
+        until("the new key", || scene.cluster.log(store).contains("key has changed")).await;
     }
     scene.cli().done(&["backup", "rekey", &scene.url, &scene.key_flag("ba")]);
     scene.cluster.kill(2);
     scene.uploads("b").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotation_needs_no_restart_and_rewrites_no_data() {
+    let mut scene = Scene::new(1, &[]);
+    scene.restart("a", &[]);
+    let key = format!("--encryption-key={}", text(&scene.key_file));
+    let standby = scene.stage.cluster(1, &["--standby-of", &scene.url, &key]).started();
+    let cli = scene.cli();
+    cli.done(&["keyspace", "create", "early"]);
+    let first = write(&scene.cluster, "early", "k", "first").await.expect("writes");
+    until_followed(&standby, "early", first);
+
+    // A file that is being written, or is wrong, changes nothing.
+    std::fs::write(&scene.key_file, "half a key").expect("written");
+    until("the complaint", || scene.cluster.log(0).contains("previous backup keys stay in use")).await;
+    scene.configure("ba", &[]);
+    until("the new key", || scene.cluster.log(0).contains("key has changed")).await;
+    let before = scene.objects("/batches/");
+    let report = cli.done(&["backup", "rekey", &scene.url, &scene.key_flag("ba")]);
+    assert!(report["data_keys"].as_u64() >= Some(2), "{report}");
+    // Only `default` may have had an upload before the new cluster got its version.
+    let after = scene.objects("/batches/");
+    assert!(before.iter().filter(|(path, old)| after[*path] != **old).count() <= 1 && before.len() > 1);
+
+    scene.configure("b", &[]);
+    for cluster in [&scene.cluster, &standby] {
+        let only_new = format!("[\"{}\"]", scene.id("b"));
+        until("the removal of the old key", || cluster.log(0).contains(&only_new)).await;
+    }
+    cli.done(&["keyspace", "create", "late"]);
+    for name in ["early", "late"] {
+        until_followed(&standby, name, write(&scene.cluster, name, "k", "second").await.expect("writes"));
+    }
+    assert_eq!(histories(&scene.stage.bucket("b")).await.expect("listed").len(), 1);
+    cli.done(&["backup", "verify", &scene.url, &key]);
+    cli.refused(&["backup", "verify", &scene.url, &scene.key_flag("a")], &scene.id("b"));
+    cli.done(&["restore", &scene.url, &key, "--keyspace=early", "--as=copy", &format!("--at={first}")]);
+    assert_eq!(read(&scene.cluster, "copy", "k").await.expect("reads"), "first");
 }
