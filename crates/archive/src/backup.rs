@@ -36,6 +36,7 @@ use crate::snapshot::definition;
 use crate::{Catalogue, SavedGroup, histories, now_ms};
 
 mod copy;
+pub(crate) mod export;
 
 /// The options of [`backup`].
 #[derive(Clone, Debug, Default)]
@@ -93,8 +94,7 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
 
     let directory = root.place().to_string();
     let progress = session.begin("backup", "", &directory);
-    let (mut saved, mut objects, mut kept, mut bytes, mut first_ms) =
-        (Vec::new(), HashSet::new(), 0, 0, now_ms());
+    let (mut saved, mut copies, mut kept, mut bytes, mut first_ms) = (Vec::new(), Vec::new(), 0, 0, now_ms());
     for (n, group) in groups.iter().enumerate() {
         progress.at(n as u64, groups.len() as u64, "keyspaces");
         let (piece, length) = match earlier.remove(&group.id) {
@@ -125,7 +125,7 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
                 copy
             }
         };
-        objects.insert(piece.copy(group.id));
+        copies.push((group.id, piece));
         saved.push(group.clone());
         (bytes, first_ms) = (bytes + length, first_ms.min(piece.at_ms));
     }
@@ -133,14 +133,7 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
         return Err(UsageError::new("there is nothing to back up: every keyspace and log is left out").into());
     }
 
-    let owners: HashSet<_> = saved.iter().map(|group| group.id).chain([DIRECTORY_OWNER]).collect();
-    objects.extend(
-        bucket.data_keys().await?.iter().filter(|key| owners.contains(&key.owner)).map(|key| key.object()),
-    );
-    // An earlier run may have left damaged or partial copies, or copies of groups that have since been deleted.
-    let mut others: Vec<_> = bucket.list("", None).map_ok(|object| object.name).try_collect().await?;
-    others.retain(|name| name != history::IDENTITY && !objects.contains(name));
-    bucket.delete(others).await?;
+    delete_others(&bucket, &copies).await?;
     let logs = saved.iter().filter(|group| group.is_log).count();
     let report = BackupReport { cluster, directory, keyspaces: saved.len() - logs, logs, bytes, kept };
     // Date the catalogue (the backup's manifest) at the time of the first full copy. `restore --at` refuses
@@ -151,6 +144,19 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     let catalogue = catalogue.to_bytes_with(&Extras { revoked, lineages, ..Extras::default() });
     session.failures.around_async(DriverStep::WriteManifest, bucket.put(&name, catalogue.into())).await?;
     Ok(report)
+}
+
+/// Deletes all but these groups' copies and their keys. An earlier run may have left damaged or partial copies, or copies of
+/// groups that have since been deleted.
+async fn delete_others(history: &Bucket, copies: &[(u64, piece::Piece)]) -> anyhow::Result<()> {
+    let owners: HashSet<_> = copies.iter().map(|(group, _)| *group).chain([DIRECTORY_OWNER]).collect();
+    let keys = history.data_keys().await?.into_iter().filter(|key| owners.contains(&key.owner));
+    let kept: HashSet<_> =
+        copies.iter().map(|(group, piece)| piece.copy(*group)).chain(keys.map(|key| key.object())).collect();
+    let mut others: Vec<_> = history.list("", None).map_ok(|object| object.name).try_collect().await?;
+    others.retain(|name| name != history::IDENTITY && !kept.contains(name));
+    history.delete(others).await?;
+    Ok(())
 }
 
 /// Whether the cluster can no longer be rolled back to release 0.4, which cannot read a backup with data keys.

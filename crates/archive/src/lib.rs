@@ -1,7 +1,7 @@
 //! Backups, point-in-time recovery, and cloning and rewinding of keyspaces.
 //!
 //! Stores run an [`Archivist`] for continuous backup. Clients open a [`Session`] and call [`backup()`], [`restore()`],
-//! [`rewind()`] or [`clone_keyspace`]. [`list_backup`] and [`verify_backup`] need no cluster.
+//! [`rewind()`] or [`clone_keyspace`]. [`list_backup`], [`verify_backup`] and [`export_backup`] need no cluster.
 //!
 //! # Format
 //! One-off and continuous backups have the same layout, in object storage or in a directory. A one-off backup has one catalogue
@@ -69,6 +69,7 @@ mod startup;
 #[cfg(test)]
 mod tests;
 
+pub use backup::export::{BackupExportOptions, BackupExportReport, ExportedGroup, export_backup};
 pub use backup::{BackupOptions, BackupReport, backup};
 pub use continuous::archivist::{Archivist, KeyPolicy};
 pub use error::Error;

@@ -9,6 +9,7 @@ use super::Global;
 use inspect::InspectCommand;
 use place::{Access, Target};
 
+mod export;
 mod inspect;
 mod keyspace;
 mod mode;

@@ -19,30 +19,24 @@ use crate::snapshot::log_reader::LogReader;
 use crate::{Kind, Piece, SavedGroup, now_ms};
 
 /// Uploads one full copy of a group, framed by a header and a checksum.
-struct CopyWriter {
+pub(super) struct CopyWriter {
     piece: Piece,
     object: PieceWriter,
 }
 
 impl CopyWriter {
     /// Starts the upload of a full copy. The tuple holds its Raft position, its revision and its compaction
-    /// revision. The copy has just been read from a store, so the current time is recorded as the upper bound
-    /// of its commit time.
-    async fn begin(
+    /// revision. `at_ms` is an upper bound of its commit time.
+    pub(super) async fn begin(
         bucket: &Bucket,
         group: u64,
         (at, revision, compact_revision): (Moment, i64, i64),
+        at_ms: u64,
         expected_bytes: u64,
         fence: Option<u64>,
     ) -> anyhow::Result<Self> {
-        let piece = Piece {
-            at,
-            revision,
-            compact_revision,
-            at_ms: now_ms(),
-            after: Moment::default(),
-            kind: Kind::Whole,
-        };
+        let piece =
+            Piece { at, revision, compact_revision, at_ms, after: Moment::default(), kind: Kind::Whole };
         let timeline = vec![Sample { from_ms: 0, at_ms: piece.at_ms, revision, index: at.index }];
         let key = if bucket.uses_data_keys() { Some(keys::obtain(bucket, group).await?.key) } else { None };
         let header = Header { timeline, fence, ..Header::default() };
@@ -52,13 +46,13 @@ impl CopyWriter {
         })
     }
 
-    async fn write(&mut self, bytes: Bytes) -> anyhow::Result<()> {
+    pub(super) async fn write(&mut self, bytes: Bytes) -> anyhow::Result<()> {
         Ok(self.object.write(bytes).await?)
     }
 
     /// Completes the object, or aborts the upload if writing the payload has failed. Returns the full copy's
     /// metadata and its stored size.
-    async fn end(self, payload: anyhow::Result<()>) -> anyhow::Result<(Piece, u64)> {
+    pub(super) async fn end(self, payload: anyhow::Result<()>) -> anyhow::Result<(Piece, u64)> {
         Ok((self.piece, self.object.end(payload).await?))
     }
 }
@@ -99,7 +93,7 @@ async fn save_keyspace(
         Departure::Standby => 1,
         Departure::Moving | Departure::Moved => MOVE_FENCE,
     });
-    let mut writer = CopyWriter::begin(bucket, group.id, position, expected_bytes, fence).await?;
+    let mut writer = CopyWriter::begin(bucket, group.id, position, now_ms(), expected_bytes, fence).await?;
     let payload = async {
         writer.write(first).await?;
         while let Some((bytes, _)) = snapshot.next().await? {
@@ -147,7 +141,7 @@ async fn stream_log(
     // group, and a one-off backup has just one.
     let trimmed_at = if first.trimmed_at == 0 { -1 } else { first.trimmed_at.cast_signed() };
     let position = (Moment { term: 0, index: first.position }, first.position.cast_signed(), trimmed_at);
-    let mut writer = CopyWriter::begin(bucket, group.id, position, 0, first.fence).await?;
+    let mut writer = CopyWriter::begin(bucket, group.id, position, now_ms(), 0, first.fence).await?;
     let payload = async {
         writer.write(first.data).await?;
         while let Some(message) = next().await? {
@@ -170,6 +164,7 @@ async fn page_log(bucket: &Bucket, group: &SavedGroup, session: &Session) -> any
         bucket,
         group.id,
         (Moment { term: 0, index: last }, last.cast_signed(), -1),
+        now_ms(),
         0,
         None,
     )

@@ -1,9 +1,10 @@
-//! `pontoon backup list`, `backup verify` and `backup rekey`. None needs a cluster.
+//! The subcommands of `pontoon backup`. None needs a cluster.
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use pontoon_archive::{BackupListing, ListedGroup, ListedRange, list_backup, rekey_backup, verify_backup};
 
+use super::export::{self, ExportArgs};
 use super::place::{Access, Target};
 use crate::Global;
 use crate::output::{note, table};
@@ -23,6 +24,8 @@ pub(crate) enum InspectCommand {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Copy one tenant into a backup of its own, under a key that opens nothing else
+    Export(Box<ExportArgs>),
 }
 
 /// Arguments of `backup list` and `backup verify`.
@@ -44,6 +47,7 @@ pub(super) async fn run(command: InspectCommand, access: Access, global: &Global
     let (args, verifies) = match command {
         InspectCommand::List(args) => (args, false),
         InspectCommand::Verify(args) => (args, true),
+        InspectCommand::Export(args) => return export::run(*args, access, global).await,
         InspectCommand::Rekey { args, dry_run } => {
             let from = args.access.or(access).open(args.from)?;
             return global.output.print(

@@ -1,6 +1,6 @@
 //! Arguments that name a backup, and a restore point in it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -72,11 +72,30 @@ impl Access {
 
     /// Opens a location without sending a request.
     pub(super) fn open(&self, target: Target) -> anyhow::Result<BackupLocation> {
+        self.open_with(target, self.key()?)
+    }
+
+    /// Opens a backup, and a destination with the key in `to_key`. The flags that name a server apply to each that is a bucket.
+    pub(super) fn open_pair(
+        &self,
+        from: Target,
+        to: Target,
+        to_key: &Path,
+    ) -> anyhow::Result<(BackupLocation, BackupLocation)> {
+        let to_key = Key::load(to_key).map_err(|error| UsageError::new(format!("--to-key: {error}")))?;
+        let open = |target, key| match target {
+            Target::Directory(_) => Self::default().open_with(target, key),
+            Target::Storage(_) => self.open_with(target, key),
+        };
+        Ok((open(from, self.key()?)?, open(to, Some(to_key))?))
+    }
+
+    fn open_with(&self, target: Target, key: Option<Key>) -> anyhow::Result<BackupLocation> {
         let bucket = match target {
             Target::Storage(place) => {
                 let place = place.with(self.endpoint_url.as_deref(), self.region.as_deref());
                 let place = place.map_err(|error| UsageError::new(format!("--endpoint-url: {error}")))?;
-                let opened = Bucket::open(&place, self.key()?, &|name| std::env::var(name).ok());
+                let opened = Bucket::open(&place, key, &|name| std::env::var(name).ok());
                 opened.map_err(|error| UsageError::new(error.to_string()))?
             }
             Target::Directory(_) if self.endpoint_url.is_some() || self.region.is_some() => {
@@ -86,7 +105,7 @@ impl Access {
                 )
                 .into());
             }
-            Target::Directory(dir) => Bucket::directory(&dir, self.key()?),
+            Target::Directory(dir) => Bucket::directory(&dir, key),
         };
         Ok(BackupLocation::Storage(bucket))
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use pontoon_archive::histories;
 use pontoon_bucket::Key;
-use pontoon_harness::{Cli, Cluster, Stage, files, retry, until};
+use pontoon_harness::{Cli, Cluster, Stage, files, hash, retry, until};
 
 use super::disaster::{read, write};
 use super::standby::until_followed;
@@ -23,6 +23,22 @@ struct Scene {
 /// Returns a key file with one key for each hexadecimal digit of `keys`.
 fn key_lines(keys: &str) -> String {
     keys.chars().map(|digit| digit.to_string().repeat(64) + "\n").collect()
+}
+
+/// Waits until the continuous backup has everything that was acknowledged so far.
+pub(super) async fn until_restorable(cluster: &Cluster) {
+    let (cli, now) = (cluster.cli(0), super::now());
+    retry("the restorable time", || async {
+        let (_, status, error) = cli.try_json(&["status"]);
+        // The time in the status has whole seconds.
+        let is_later = |time: &str| time[..19] > now[..19];
+        status["backup"]["restorable_time"]
+            .as_str()
+            .filter(|time| is_later(time))
+            .map(drop)
+            .ok_or(format!("{status} {error}"))
+    })
+    .await;
 }
 
 impl Scene {
@@ -222,4 +238,108 @@ async fn a_rotation_needs_no_restart_and_rewrites_no_data() {
     cli.refused(&["backup", "verify", &scene.url, &scene.key_flag("a")], &scene.id("b"));
     cli.done(&["restore", &scene.url, &key, "--keyspace=early", "--as=copy", &format!("--at={first}")]);
     assert_eq!(read(&scene.cluster, "copy", "k").await.expect("reads"), "first");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_has_one_tenant_under_its_own_key() {
+    let mut scene = Scene::new(1, &[]);
+    scene.restart("a", &[]);
+    let (cli, cluster_key, own_key) = (scene.cli(), scene.key_flag("a"), scene.key_flag("e"));
+    for name in ["tenant", "tenant-events", "neighbour"] {
+        cli.done(&["keyspace", "create", name]);
+        write(&scene.cluster, name, "k", &format!("first of {name}")).await.expect("writes");
+    }
+    cli.done(&["keyspace", "set", "tenant-events", "--shard-of=tenant"]);
+    cli.done(&["log", "create", "orders"]);
+    let indexes =
+        ["one", "two"].map(|data| cli.done(&["log", "append", "orders", data])["index"].to_string());
+    cli.done(&["log", "trim", "orders", "--through", &indexes[0]]);
+    write(&scene.cluster, "tenant", "k", "second").await.expect("writes");
+    until_restorable(&scene.cluster).await;
+
+    let new = scene.stage.cluster(1, &[]).started();
+    let export = |name: &str, key: &str| {
+        let (to, key) =
+            (text(&scene.cluster.beside(name)).to_owned(), key.replace("--encryption-key", "--to-key"));
+        let args = ["backup", "export", &scene.url, &cluster_key, "--keyspace", name, "--to", &to, &key];
+        (cli.try_json(&args), to.clone())
+    };
+    let ((code, _, error), _) = export("tenant", &cluster_key);
+    assert!(code == Some(2) && error.contains("a key of its own"), "{error}");
+    for (name, expected) in [("tenant", &["tenant", "tenant-events"][..]), ("orders", &["orders"])] {
+        let ((code, _, error), to) = export(name, &own_key);
+        assert_eq!(code, Some(0), "{error}");
+        let listed = cli.done(&["backup", "verify", &to, &own_key]);
+        assert!(
+            listed["groups"].as_array().expect("a list").iter().map(|it| &it["name"]).eq(expected),
+            "{listed}"
+        );
+        cli.refused(&["backup", "verify", &to, &cluster_key], &scene.id("e"));
+        new.cli(0).done(&["restore", &to, &own_key, "--bump-revision=0"]);
+    }
+    cli.refused(&["backup", "verify", &scene.url, &own_key], &scene.id("a"));
+    assert_eq!(read(&new, "tenant-events", "k").await.expect("reads"), "first of tenant-events");
+    assert_eq!(hash(&new, "tenant", 0).await, hash(&scene.cluster, "tenant", 0).await);
+    assert_eq!(
+        new.cli(0).done(&["log", "read", "orders"])["entries"],
+        cli.done(&["log", "read", "orders"])["entries"]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_names_a_lost_data_key_and_the_stores_repair_it() {
+    let mut scene = Scene::new(1, &["--backup-keep=8s"]);
+    scene.restart("a", &[]);
+    let (cli, key, url) = (scene.cli(), scene.key_flag("a"), scene.url.clone());
+    let id = cli.done(&["keyspace", "create", "tenant"])["id"].as_str().expect("an id").to_owned();
+    write(&scene.cluster, "tenant", "k", "v").await.expect("writes");
+    until_restorable(&scene.cluster).await;
+    let keys = |scene: &Scene| files(&scene.stage.server.objects(), &format!("/keys/{id}/"));
+
+    // A running store has the key in memory.
+    let [lost] = &keys(&scene)[..] else { panic!("one store creates one key") };
+    std::fs::remove_file(lost).expect("deleted");
+    until("the key's return", || lost.exists()).await;
+    cli.done(&["backup", "verify", &url, &key]);
+
+    scene.stop();
+    std::fs::remove_file(lost).expect("deleted");
+    let (code, _, error) = cli.try_json(&["backup", "verify", &url, &key]);
+    assert!(code == Some(1) && error.contains(&format!("data key keys/{id}/")), "{error}");
+    scene.restart("a", &[]);
+    let restore = ["restore", &url, &key, "--keyspace=tenant", "--as=copy"];
+    scene.cluster.run_until(0, &restore, |restored| restored.is_some());
+    assert_eq!(read(&scene.cluster, "copy", "k").await.expect("reads"), "v");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_backup_gets_data_keys_without_a_gap_once_the_upgrade_is_finalized() {
+    let mut scene = Scene::new(1, &["--finalize-after=off"]);
+    scene.restart("a", &[]);
+    let (cli, key, one_off) = (scene.cli(), scene.key_flag("a"), scene.stage.server.url("one-off"));
+    let mut revisions = Vec::new();
+    for value in ["before", "during", "after"] {
+        if value == "during" {
+            cli.done(&["backup", &one_off, &key]);
+            assert!(scene.objects("/keys/").is_empty(), "release 0.4 must read both backups");
+            cli.done(&["upgrade", "finalize"]);
+        }
+        revisions.push((value, write(&scene.cluster, "default", "k", value).await.expect("writes")));
+        until_restorable(&scene.cluster).await;
+    }
+    assert_eq!(scene.objects("/keys/").len(), 2, "the history and `default` have a key each");
+    let listed = cli.done(&["backup", "verify", &scene.url, &key]);
+    assert_eq!(listed["groups"][0]["ranges"].as_array().map(Vec::len), Some(1), "{listed}");
+    for (value, revision) in revisions {
+        cli.done(&[
+            "restore",
+            &scene.url,
+            &key,
+            "--keyspace=default",
+            "--as",
+            value,
+            &format!("--at={revision}"),
+        ]);
+        assert_eq!(read(&scene.cluster, value, "k").await.expect("reads"), value);
+    }
 }
