@@ -89,6 +89,17 @@ fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn Objec
         let url = if by_host { format!("{scheme}://{}.{host}", place.bucket) } else { endpoint.clone() };
         builder = builder.with_endpoint(url);
     }
+    // `object_store` does not export the type of these settings' keys.
+    for (key, value) in
+        [("aws_server_side_encryption", place.sse), ("aws_sse_kms_key_id", place.sse_kms_key.as_deref())]
+    {
+        if let Some(value) = value {
+            let key = key
+                .parse()
+                .map_err(|error: object_store::Error| BucketError::new(place, error.to_string()))?;
+            builder = builder.with_config(key, value);
+        }
+    }
     if let Some(endpoint) = sts_endpoint {
         builder = builder.with_config(AmazonS3ConfigKey::StsEndpoint, endpoint);
     }

@@ -38,6 +38,9 @@ pub(crate) enum Addressing {
     Virtual,
 }
 
+/// The values of S3's header `x-amz-server-side-encryption`.
+const SERVER_SIDE_ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
+
 /// A bucket, and a prefix in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketUrl {
@@ -49,6 +52,10 @@ pub struct BucketUrl {
     pub(crate) addressing: Addressing,
     /// Whether new objects are compressed.
     pub(crate) compresses: bool,
+    /// The server-side encryption that uploads to S3 request.
+    pub(crate) sse: Option<&'static str>,
+    /// The id or ARN of its KMS key.
+    pub(crate) sse_kms_key: Option<String>,
 }
 
 impl BucketUrl {
@@ -61,6 +68,8 @@ impl BucketUrl {
             region: None,
             addressing: Addressing::Auto,
             compresses: false,
+            sse: None,
+            sse_kms_key: None,
         }
     }
 
@@ -152,6 +161,8 @@ impl FromStr for BucketUrl {
             region: None,
             addressing: Addressing::Auto,
             compresses: false,
+            sse: None,
+            sse_kms_key: None,
         };
         for setting in settings.split('&').filter(|setting| !setting.is_empty()) {
             match setting.split_once('=').unwrap_or((setting, "")) {
@@ -161,13 +172,25 @@ impl FromStr for BucketUrl {
                 ("addressing", "virtual") => place.addressing = Addressing::Virtual,
                 ("addressing", "auto") => place.addressing = Addressing::Auto,
                 ("compression", name @ ("lz4" | "none")) => place.compresses = name == "lz4",
+                ("sse", name) if SERVER_SIDE_ENCRYPTIONS.contains(&name) => {
+                    place.sse = SERVER_SIDE_ENCRYPTIONS.into_iter().find(|known| *known == name);
+                }
+                ("sse-kms-key", key) if !key.is_empty() => place.sse_kms_key = Some(key.to_owned()),
                 _ => {
                     return Err(format!(
-                        "unknown setting {setting:?}; the settings are endpoint=URL, region=NAME, addressing=path|virtual|auto and \
-                         compression=lz4|none"
+                        "unknown setting {setting:?}; the settings are endpoint=URL, region=NAME, addressing=path|virtual|auto, \
+                         compression=lz4|none, sse=AES256|aws:kms|aws:kms:dsse and sse-kms-key=ID"
                     ));
                 }
             }
+        }
+        if place.sse.is_some() && service != Service::S3 {
+            return Err(format!(
+                "sse= is a setting of S3; {scheme}:// always encrypts objects on the server"
+            ));
+        }
+        if place.sse_kms_key.is_some() && !place.sse.is_some_and(|sse| sse.starts_with("aws:kms")) {
+            return Err("sse-kms-key= needs sse=aws:kms or sse=aws:kms:dsse".to_owned());
         }
         Ok(place)
     }
@@ -198,6 +221,9 @@ mod tests {
             ("https://b.s3.amazonaws.com/x", "s3://BUCKET/PREFIX"),
             ("s3://b?endpoint=127.0.0.1:9000", "http://HOST:PORT"),
             ("s3://b?regoin=eu", "unknown setting"),
+            ("s3://b?sse=aes", "sse=AES256"),
+            ("s3://b?sse=AES256&sse-kms-key=k", "needs sse=aws:kms"),
+            ("gs://b?sse=AES256", "a setting of S3"),
         ] {
             let error = wrong.parse::<BucketUrl>().expect_err(wrong);
             assert!(error.contains(says), "{wrong}: {error}");

@@ -54,6 +54,31 @@ async fn uploads_have_a_checksum_and_pass_proxies_and_redirects() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn uploads_request_the_server_side_encryption_of_the_url_and_downloads_do_not() {
+    let arn = "arn:aws:kms:eu-west-1:1:key/k";
+    for (settings, headers) in [
+        (String::new(), String::new()),
+        ("&sse=AES256".to_owned(), ": aes256".to_owned()),
+        (format!("&sse=aws:kms&sse-kms-key={arn}"), format!("-aws-kms-key-id: {arn},: aws:kms")),
+    ] {
+        // S3 rejects these headers on a download.
+        let strict = mock(move |head| {
+            let mut found: Vec<_> =
+                head.lines().filter_map(|it| it.strip_prefix("x-amz-server-side-encryption")).collect();
+            found.sort_unstable();
+            ok_if(found.join(",") == if head.starts_with("put ") { &headers[..] } else { "" })
+        });
+        let env = |name: &str| {
+            ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].contains(&name).then(|| "dummy".to_owned())
+        };
+        let url = format!("s3://b?endpoint={strict}{settings}").parse().expect("a place");
+        let bucket = Bucket::open(&url, None, &env).expect("opens").below("history");
+        bucket.put("a", Bytes::new()).await.expect(&settings);
+        bucket.get("a").await.expect(&settings);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_service_that_is_busy_from_the_first_request_on_is_waited_for() {
     let begun = std::time::Instant::now();
     let busy =
