@@ -56,7 +56,7 @@ const SAVES_MAX: usize = 4;
 #[derive(Debug)]
 pub struct HealthFacts {
     started: Instant,
-    data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
     tls: Tls,
     pub(crate) limits: Limits,
     lately: Arc<RecentStats>,

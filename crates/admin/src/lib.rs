@@ -50,6 +50,7 @@ mod owners;
 mod permits;
 mod placement;
 mod propagation;
+mod purges;
 mod quorum_recovery;
 mod recovery;
 mod reflection;
@@ -260,6 +261,7 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(OperatorsServer::new(admin.clone()))
         .add_service(PlacementServer::new(admin.clone()))
         .add_service(api::disaster_recovery_server::DisasterRecoveryServer::new(admin.clone()))
+        .add_service(api::purges_server::PurgesServer::new(admin.clone()))
         .add_service(api::quorum_recovery_server::QuorumRecoveryServer::new(admin.clone()))
         .add_service(api::store_maintenance_server::StoreMaintenanceServer::new(admin.clone()))
         .add_service(LimitsServer::new(admin));

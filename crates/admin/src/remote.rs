@@ -17,7 +17,7 @@ use crate::AdminService;
 
 /// The timeout for another store's part of a response, which is left out after that. It is longer than the wait for a
 /// dormant keyspace. Together with the wait for the registry, it is shorter than a command's default timeout.
-const REMOTE_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// One replica's view of its group. A greater value is more recent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

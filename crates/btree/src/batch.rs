@@ -18,6 +18,8 @@ pub(super) enum Operation<'a> {
     Remove { first: &'a [u8], last: &'a [u8] },
     /// Marks the page at `height` on the path to `key` dirty, so that the next checkpoint moves it to a new segment.
     Relocate { key: &'a [u8], height: u8 },
+    /// Replaces the separator `key` of a branch page by one that is cut from the records next to it.
+    Reseparate { key: &'a [u8] },
     /// Ends the holes from `start` up to, and not including, `end`.
     Forget { start: &'a [u8], end: &'a [u8] },
 }
@@ -33,6 +35,7 @@ enum Kind {
     Remove,
     RemoveRange,
     Relocate(u8),
+    Reseparate,
     Forget,
 }
 
@@ -82,6 +85,10 @@ impl Batch {
 
     pub(super) fn relocate(&mut self, table: Table, key: &[u8], height: u8) {
         self.push(table, Kind::Relocate(height), key, &[]);
+    }
+
+    pub(super) fn reseparate(&mut self, table: Table, key: &[u8]) {
+        self.push(table, Kind::Reseparate, key, &[]);
     }
 
     fn push(&mut self, table: Table, kind: Kind, first: &[u8], second: &[u8]) {
@@ -160,6 +167,7 @@ impl Batch {
                 Kind::Remove => Operation::Remove { first: key, last: key },
                 Kind::RemoveRange => Operation::Remove { first: key, last: second },
                 Kind::Relocate(height) => Operation::Relocate { key, height: *height },
+                Kind::Reseparate => Operation::Reseparate { key },
                 Kind::Forget => Operation::Forget { start: key, end: second },
             };
             (table, operation)

@@ -4,8 +4,10 @@
 //! History expires roughly in the order in which it was written, so most segments empty without any cleaning.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::batch::Batch;
+use super::owners::Owners;
 use super::page::{Child, Link};
 use super::segments::{Caching, Usage};
 use super::snapshot::State;
@@ -104,7 +106,7 @@ pub(super) fn victims_to_free(
 
 /// Picks segments to clean, highest share of garbage first. Stops once the picked segments hold
 /// `copy_bytes_max` live bytes, or `enough` bytes of garbage.
-fn emptiest(
+pub(super) fn emptiest(
     segments: &BTreeMap<u64, Usage>,
     is_candidate: impl Fn(u64, Usage) -> bool,
     copy_bytes_max: u64,
@@ -130,6 +132,8 @@ fn emptiest(
 /// than all those segments are skipped.
 pub(super) struct Pass {
     pub(super) victims: BTreeSet<u64>,
+    /// If set, the pass replaces the separators of deleted owners.
+    owners: Option<Arc<Owners>>,
     /// The position at which the cleaning pass resumes: an index into [`Table::ALL`], and a key.
     table: usize,
     from: Vec<u8>,
@@ -137,7 +141,12 @@ pub(super) struct Pass {
 
 impl Pass {
     pub(super) fn new(victims: BTreeSet<u64>) -> Option<Self> {
-        (!victims.is_empty()).then_some(Self { victims, table: 0, from: Vec::new() })
+        (!victims.is_empty()).then_some(Self { victims, owners: None, table: 0, from: Vec::new() })
+    }
+
+    /// Returns a pass over all branch pages that moves no page, but replaces the separators of deleted owners.
+    pub(super) fn over_separators(owners: Arc<Owners>) -> Self {
+        Self { victims: BTreeSet::new(), owners: Some(owners), table: 0, from: Vec::new() }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -195,6 +204,11 @@ impl Walk<'_> {
             let bound = if at == 0 { bound } else { page.entries.key(at) };
             if *self.read >= STEP_BYTES && bound > &self.pass.from[..] {
                 return Ok(Some(bound.to_vec()));
+            }
+            if at > 0 && self.pass.owners.as_ref().is_some_and(|owners| owners.is_deleted(bound)) {
+                self.batch.reseparate(self.table, bound);
+                // The change reads two leaves under the write lock.
+                *self.read += 2 * self.table.leaf_bytes_max() as u64;
             }
             if let Some(resume) = self.visit(&page.children[at], height - 1, bound)? {
                 return Ok(Some(resume));

@@ -10,19 +10,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_platform::thread::{self, JoinHandle};
+use pontoon_platform::time::Instant;
 use pontoon_platform::{fs, mpsc};
 use pontoon_storage::SpaceReport;
 use pontoon_storage::background::BackgroundBudget;
 
 use crate::batch::Batch;
 use crate::directory::sync;
-use crate::error::StoreError;
+use crate::error::{ErasureError, StoreError};
 use crate::health::Health;
 use crate::holes::Holes;
 use crate::manifest::{self, Manifest};
+use crate::owners::Owners;
 use crate::page::{Child, Page};
 use crate::segments::{self, Segments};
-use crate::shared::Shared;
+use crate::shared::{ErasureRequest, Shared};
 use crate::snapshot::{Layout, Snapshot, State};
 use crate::space::{self, DiskUsage};
 use crate::table::Table;
@@ -220,6 +222,20 @@ impl Database {
     /// it. Copies at most fifteen times as much, plus one file.
     pub fn reclaim_bytes(&self, bytes: u64) {
         self.shared.requests().reclaim_bytes += bytes;
+        self.wake();
+    }
+
+    /// Starts to rewrite the segment files that hold a key or a value of a deleted owner, and calls `done` when none is left.
+    /// The caller must have removed all records of those owners. The work is background maintenance until `urgent_at`, and
+    /// urgent from then on.
+    pub fn erase(
+        &self,
+        owners: Owners,
+        urgent_at: Instant,
+        done: impl FnOnce(Result<(), ErasureError>) + Send + 'static,
+    ) {
+        let request = ErasureRequest { owners: Arc::new(owners), urgent_at, done: Box::new(done) };
+        self.shared.requests().erasures.push_back(request);
         self.wake();
     }
 

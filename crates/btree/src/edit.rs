@@ -56,6 +56,7 @@ impl Editor<'_> {
                 shorten(root);
             }
             Operation::Relocate { key, height } => self.relocate(root, key, height)?,
+            Operation::Reseparate { key } => self.reseparate(root, key)?,
             Operation::Forget { .. } => {}
         }
         Ok(())
@@ -302,6 +303,31 @@ impl Editor<'_> {
             let at = page.entries.floor(key);
             in_child(page, at, |child| editor.relocate(child, key, height))
         })
+    }
+
+    fn reseparate(&mut self, child: &mut Child, key: &[u8]) -> Result<(), StoreError> {
+        self.change(child, |editor, page| {
+            if page.is_leaf() {
+                return Ok(());
+            }
+            let at = page.entries.floor(key);
+            if at == 0 || page.entries.key(at) != key {
+                return in_child(page, at, |child| editor.reseparate(child, key));
+            }
+            let left = editor.outer_key(&page.children[at - 1], |len| len - 1)?;
+            let right = editor.outer_key(&page.children[at], |_| 0)?;
+            page.entries.remove(at..at + 1);
+            page.entries.insert(at, &separator(&left, &right), &[]);
+            Ok(())
+        })
+    }
+
+    /// Returns the first or the last key below a branch's child, which is never empty. `pick` maps the length of a page to
+    /// the position to follow.
+    fn outer_key(&self, child: &Child, pick: fn(usize) -> usize) -> Result<Bytes, StoreError> {
+        let page = self.page(child)?;
+        let at = pick(page.entries.len());
+        if page.is_leaf() { Ok(page.entries.shared_key(at)) } else { self.outer_key(&page.children[at], pick) }
     }
 }
 

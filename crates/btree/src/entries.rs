@@ -196,7 +196,18 @@ impl Entries {
     /// key and the value.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.len() as u64);
-        for span in &self.spans {
+        self.encode_records(&self.spans, out);
+    }
+
+    /// Like [`encode`](Self::encode), with an empty key and value in place of the first record. There must be one.
+    pub(super) fn encode_without_first_record(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.len() as u64);
+        self.encode_records(&[Span { offset: 0, key_len: 0, value_len: 0 }], out);
+        self.encode_records(&self.spans[1..], out);
+    }
+
+    fn encode_records(&self, spans: &[Span], out: &mut Vec<u8>) {
+        for span in spans {
             put_varint(out, u64::from(span.key_len));
             put_varint(out, u64::from(span.value_len));
             out.extend_from_slice(&self.data[span.record()]);

@@ -85,6 +85,26 @@ impl From<std::io::Error> for StoreError {
     }
 }
 
+/// The reason why an erasure has ended before it was complete. Another one may succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum ErasureError {
+    /// A file cannot be emptied, because it may hold records that are lost.
+    #[error("the key-value engine has damaged pages, which must be repaired first")]
+    Damaged,
+    /// A snapshot keeps an emptied file from being deleted.
+    #[error("a long read, such as a backup or a snapshot for another store, still uses old files")]
+    Pinned,
+    /// The cleaner has not emptied a file.
+    #[error("the key-value engine has not emptied some files yet; it needs free disk space for that")]
+    NotMoved,
+    /// Some records have not been removed from the trees.
+    #[error("the key-value engine is still deleting records")]
+    HasRecords,
+    /// The engine has failed, or its disk is full.
+    #[error(transparent)]
+    Engine(#[from] StoreError),
+}
+
 /// The reason why this store cannot read a group's state, although the engine is intact.
 #[derive(Debug, thiserror::Error)]
 pub enum Withheld {

@@ -23,7 +23,8 @@
 //! | `segments.rs`, `label.rs`, `manifest.rs` | the files, and the page cache |
 //! | `no_wait.rs`, `direct.rs` | reads that must not wait for the disk, and reads that must reach it |
 //! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
-//! | `worker.rs` | the thread that schedules those three |
+//! | `erasure.rs`, `owners.rs` | removing deleted records from the files |
+//! | `worker.rs` | the thread that schedules all that |
 //! | `survey.rs`, `isolation.rs`, `holes.rs`, `recount.rs` | finding damaged pages, and keeping other keys available |
 //! | `stopped.rs`, `scavenge.rs` | reading the files of a stopped store, even without its manifest or a root |
 //! | `write_buffer.rs`, `steps.rs` | backpressure for commits, and for bulk work |
@@ -38,6 +39,7 @@ mod directory;
 mod draft;
 mod edit;
 mod entries;
+mod erasure;
 mod error;
 mod health;
 mod holes;
@@ -45,6 +47,7 @@ mod isolation;
 mod label;
 mod manifest;
 mod no_wait;
+mod owners;
 mod page;
 mod recount;
 mod scavenge;
@@ -70,10 +73,11 @@ pub mod internal {
     pub use crate::batch::Batch;
     pub use crate::database::{Database, Options};
     pub use crate::directory::sync as sync_directory;
-    pub use crate::error::Withheld;
+    pub use crate::error::{ErasureError, Withheld};
     pub use crate::health::Health;
     pub use crate::holes::{END_OF_KEYS, KeyRange, intersection, key_after};
     pub use crate::no_wait::{if_certainly_in_memory, if_in_memory};
+    pub use crate::owners::Owners;
     pub use crate::page::Totals;
     pub use crate::scavenge::Classify;
     pub use crate::segments::is_page_error;

@@ -122,7 +122,7 @@ impl Child {
 }
 
 /// A leaf with records, or a branch with one key and one child per entry. The key of a child is the lower bound of its
-/// subtree; the first one is ignored.
+/// subtree; the first one is ignored, and is written as empty.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Page {
     /// The page's height in its B+tree; 0 for a leaf.
@@ -181,7 +181,8 @@ impl Page {
     /// their addresses.
     pub(super) fn encode_entries(&self, out: &mut Vec<u8>) {
         out.push(self.height);
-        self.entries.encode(out);
+        // The ignored first key of a branch may be that of a deleted record, and no lookup of that key leads to it.
+        if self.is_leaf() { self.entries.encode(out) } else { self.entries.encode_without_first_record(out) }
     }
 
     /// Whether all children were written before this page, which is stored at `address`. A checkpoint writes them in that

@@ -184,7 +184,7 @@ fn describe(
 }
 
 /// Decodes the stored page that begins at `start`, and returns it with the position of its end.
-fn parse(file: &Bytes, start: usize) -> Option<(Page, usize)> {
+pub(super) fn parse(file: &Bytes, start: usize) -> Option<(Page, usize)> {
     match *file.get(start)? {
         PLAIN => Page::decode_at(file, start + 1),
         LZ4 => {

@@ -1,6 +1,6 @@
 //! The state that callers of the database share with its worker thread.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -16,13 +16,14 @@ use super::checkpoint::Released;
 use super::draft::Draft;
 use super::health::Health;
 use super::no_wait::if_certainly_in_memory;
+use super::owners::Owners;
 use super::page::Address;
 use super::snapshot::{Snapshot, State};
 use super::space::DiskUsage;
 use super::steps::StepBudget;
 use super::table::Table;
 use super::write_buffer::WriteBuffer;
-use crate::error::StoreError;
+use crate::error::{ErasureError, StoreError};
 
 /// A commit that waits for a checkpoint checks at this interval whether the database has failed.
 const FAILURE_POLL: Duration = Duration::from_millis(100);
@@ -33,6 +34,13 @@ const STALL_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) type Callback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
+/// The arguments of [`Database::erase`](super::database::Database::erase).
+pub(super) struct ErasureRequest {
+    pub(super) owners: Arc<Owners>,
+    pub(super) urgent_at: Instant,
+    pub(super) done: Box<dyn FnOnce(Result<(), ErasureError>) + Send>,
+}
+
 /// Requests to the database's worker thread, which writes checkpoints and cleans segment files.
 #[derive(Default)]
 pub(super) struct Requests {
@@ -41,6 +49,7 @@ pub(super) struct Requests {
     /// Whether a thread is blocked until a checkpoint completes and runs one of the callbacks in `syncs`.
     pub(super) is_urgent: bool,
     pub(super) reclaims: Vec<Callback>,
+    pub(super) erasures: VecDeque<ErasureRequest>,
     /// The bytes of garbage that the cleaner should return to the file system, although the total is within its bound.
     pub(super) reclaim_bytes: u64,
     pub(super) space_report: Option<SpaceReport>,
@@ -259,9 +268,13 @@ impl Shared {
         }
     }
 
+    pub(super) fn is_durable(&self, commit: u64) -> bool {
+        commit <= self.durable.load(Ordering::Acquire)
+    }
+
     pub(super) fn when_durable(&self, commit: u64, is_urgent: bool, done: Callback) {
         let mut requests = self.requests();
-        if commit <= self.durable.load(Ordering::Acquire) {
+        if self.is_durable(commit) {
             done(Ok(()));
         } else {
             requests.syncs.push((commit, done));

@@ -73,7 +73,7 @@ impl State {
                 Arc::make_mut(&mut self.holes).forget(table, &(start.to_vec()..end.to_vec()));
                 Ok(())
             }
-            Operation::Forget { .. } | Operation::Relocate { .. } => Ok(()),
+            Operation::Forget { .. } | Operation::Relocate { .. } | Operation::Reseparate { .. } => Ok(()),
         }
     }
 

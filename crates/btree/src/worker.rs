@@ -1,4 +1,4 @@
-//! The thread that writes checkpoints, cleans segments and deletes them.
+//! The thread that writes checkpoints, cleans segments and deletes them, and runs erasures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -14,6 +14,7 @@ use pontoon_storage::background::Priority;
 
 use super::checkpoint::Checkpoint;
 use super::cleaner::{self, Pass};
+use super::erasure::{Erasure, Files, KnownOwners};
 use super::manifest;
 use super::segments::{Pin, Pins, Usage};
 use super::shared::{Callback, Shared, lock};
@@ -86,6 +87,8 @@ pub(super) struct Worker {
     next_thorough: Instant,
     /// The requested bytes of garbage (`Requests::reclaim_bytes`) for which no segments have been picked yet.
     reclaim_bytes: u64,
+    erasure: Option<Erasure>,
+    known_owners: KnownOwners,
 }
 
 impl Worker {
@@ -106,6 +109,8 @@ impl Worker {
             thorough: None,
             next_thorough: now,
             reclaim_bytes: 0,
+            erasure: None,
+            known_owners: KnownOwners::new(),
         };
         worker.measure();
         worker
@@ -147,6 +152,8 @@ impl Worker {
         let syncs = std::mem::take(&mut requests.syncs).into_iter().map(|(_, done)| done);
         let thorough = self.thorough.take().into_iter().flat_map(|thorough| thorough.callbacks);
         syncs.chain(requests.reclaims.drain(..)).chain(thorough).for_each(|done| done(Err(error())));
+        let erasures = self.erasure.take().map(|it| it.request).into_iter().chain(requests.erasures.drain(..));
+        erasures.for_each(|request| (request.done)(Err(error().into())));
         self.shared.checkpointed.notify_all();
     }
 
@@ -179,6 +186,7 @@ impl Worker {
         self.measure();
         let began = Instant::now();
         if !self.wants_checkpoint && !self.shared.is_out_of_space.load(Ordering::Acquire) {
+            self.erase();
             self.plan();
             self.clean();
         }
@@ -190,8 +198,10 @@ impl Worker {
         if self.shared.is_out_of_space.load(Ordering::Acquire) {
             return BUSY_POLL;
         }
-        if self.pass.is_some() || self.wants_checkpoint {
-            let priority = if self.is_behind() { Priority::Urgent } else { Priority::Maintenance };
+        let erasure = self.erasure.as_ref().filter(|erasure| erasure.is_working());
+        if self.pass.is_some() || self.wants_checkpoint || erasure.is_some() {
+            let is_urgent = self.is_behind() || erasure.is_some_and(Erasure::is_urgent);
+            let priority = if is_urgent { Priority::Urgent } else { Priority::Maintenance };
             return self.shared.background().charge(priority, cleaned.max(CLEANING_COST_MIN));
         }
         let requests = self.shared.requests();
@@ -199,7 +209,7 @@ impl Worker {
             return SYNC_INTERVAL.saturating_sub(self.last_checkpoint.elapsed());
         }
         let is_busy =
-            !requests.reclaims.is_empty() || self.thorough.is_some() || self.space.level != Space::Enough;
+            !requests.reclaims.is_empty() || self.thorough.is_some() || !requests.erasures.is_empty() || self.erasure.is_some() || self.space.level != Space::Enough;
         drop(requests);
         // Set the idle flag before checking for changes. Then either this check sees a concurrent commit, or
         // that commit sees the flag and wakes the worker.
@@ -357,6 +367,21 @@ impl Worker {
         }
     }
 
+    /// Does one step of an erasure, if one is requested.
+    fn erase(&mut self) {
+        let requested = || self.shared.requests().erasures.pop_front().map(Erasure::new);
+        let Some(mut erasure) = self.erasure.take().or_else(requested) else { return };
+        let files = Files { listed: &self.segments, retired: self.retired.iter().map(|it| it.0).collect() };
+        match erasure.step(&self.shared, &files, &mut self.known_owners) {
+            Ok(false) => {
+                self.wants_checkpoint |= erasure.wants_checkpoint();
+                self.may_plan |= erasure.wants_cleaning();
+                self.erasure = Some(erasure);
+            }
+            ended => (erasure.request.done)(ended.map(drop)),
+        }
+    }
+
     /// Starts a cleaning pass if one is needed, and ends a full cleaning that has no segments left to
     /// rewrite.
     fn plan(&mut self) {
@@ -400,6 +425,13 @@ impl Worker {
         if victims.is_empty() && !is_low {
             let obsolete = self.shared.obsolete_stored_bytes();
             victims = cleaner::routine_victims(&self.segments, &self.full, obsolete, is_readable, copy_max);
+        }
+        if let Some(erasure) = &mut self.erasure {
+            // An erasure may copy all live pages while a snapshot pins the old files, which must not fill the disk.
+            let retired: u64 = self.retired.iter().map(|(_, len, _)| len).sum();
+            let spare = self.space.free_bytes.saturating_sub(self.space.reserve_bytes);
+            let copy_max = copy_max.min((spare / 2).saturating_sub(retired));
+            victims.extend(erasure.take_victims(&self.segments, is_readable, copy_max));
         }
         self.pass = Pass::new(victims);
     }

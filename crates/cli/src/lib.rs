@@ -47,6 +47,7 @@ mod keyspace;
 mod log;
 mod offline;
 mod process;
+mod purges;
 mod recover;
 mod saved;
 mod setup;

@@ -141,7 +141,7 @@ pub(crate) enum LogCommand {
         /// The log's id from `describe`, which protects a newer log of the same name
         #[arg(long, value_name = "ID", value_parser = typed_id)]
         id: TypedId,
-        /// The period during which `undelete` works; 0 removes the entries at once [default: 24h]
+        /// The period during which `undelete` works; 0 deletes it permanently [default: 24h]
         #[arg(long, value_name = "D", value_parser = units::grace)]
         grace: Option<Duration>,
     },

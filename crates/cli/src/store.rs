@@ -46,6 +46,8 @@ pub(crate) enum StoreCommand {
     },
     /// Ask some of a store's clients to connect again, so that a load balancer spreads them over other stores
     Shed(shed::ShedArgs),
+    /// Check whether the stores' files may still hold permanently deleted keyspaces or logs; exit code 1 if so
+    Purges,
     /// Check whether every keyspace keeps its quorum if this store stops now; exit code 1 if not
     CanStop(permit::StopArgs),
     /// Get the cluster's permit to stop a store, which keeps others from stopping a second one; exit code 1 if it is refused
@@ -67,6 +69,7 @@ pub(crate) async fn run(command: StoreCommand, global: &Global) -> anyhow::Resul
         StoreCommand::Drain(args) => drain::drain(args, global).await,
         StoreCommand::Undrain { store } => drain::undrain(store, global).await,
         StoreCommand::Shed(args) => shed::shed(args, global).await,
+        StoreCommand::Purges => crate::purges::show(global).await,
         StoreCommand::CanStop(args) => permit::can_stop(&args, global).await,
         StoreCommand::Permit(args) => permit::permit(args, global).await,
         StoreCommand::Remove(args) => removal::kick(args, global).await,

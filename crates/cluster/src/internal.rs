@@ -11,6 +11,7 @@ pub use crate::placement::fitness::{Unfit, unfitness};
 pub use crate::placement::rejoin::begin_through as begin_rejoin_through;
 pub use crate::recovery::online::{begin_recovery, plan_recovery};
 pub use crate::registry::{catch_up, change_access, change_batch, change_control, record_positions};
+pub use crate::replicas::purges::local_purges;
 pub use crate::restorable::{HistoryCheck, Restorable, RestorableTime};
 pub use crate::startup::losses::{Loss, Verdict};
 pub use crate::startup::stopped::verdict;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `replicas/reconcile.rs` | reconciles this store with the registry |
 //! | `replicas/keyspace_host.rs` | opens and destroys replicas in batches |
+//! | `replicas/purges.rs` | removes deleted groups from the files, and reports what is pending |
 //! | `replicas/directory.rs` | tracks which keyspaces and logs this store serves |
 //! | `replicas/dormant.rs` | loads idle keyspaces lazily |
 //! | `replicas/force.rs` | forces new configurations in a recovery from quorum loss |
@@ -16,6 +17,7 @@ pub(crate) mod directory;
 pub mod dormant;
 pub(crate) mod force;
 pub(crate) mod keyspace_host;
+pub(crate) mod purges;
 pub(crate) mod reconcile;
 pub(crate) mod reopen_backoff;
 pub(crate) mod repair;

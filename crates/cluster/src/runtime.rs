@@ -44,6 +44,7 @@ use crate::recovery::survey::Surveyor;
 use crate::replicas::compare::{Comparer, ReplicasService};
 use crate::replicas::directory::KeyspaceDirectory;
 use crate::replicas::dormant::{self, Positions};
+use crate::replicas::purges;
 use crate::replicas::reconcile::{Followed, Reconciler};
 use crate::replicas::reopen_backoff::ReopenBackoff;
 use crate::replicas::repair::Repairer;
@@ -382,6 +383,8 @@ impl Runtime {
             links: None,
         };
         self.spawn(comparer.run(stop.clone()));
+        self.background(purges::erase_deleted(node.clone(), engine.clone(), registry.clone()));
+        self.background(purges::delete_lost_log(self.data_dir.clone(), registry.clone()));
         self.background(states::monitor_engine(engine.clone(), node.clone()));
     }
 

@@ -7,7 +7,7 @@
 //! | topic | modules |
 //! |---|---|
 //! | writing | `tables` (the open database), `group_commit` (shared write batches), `background` (removals in small steps) |
-//! | a group's state | `slots` (its lifecycle), `staging` (received snapshots), `dormant` (lazy loading), `usage` (sizes) |
+//! | a group's state | `slots` (its lifecycle), `staging` (received snapshots), `dormant` (lazy loading), `usage` (sizes), `erasure` (its removal from the files) |
 //! | the directory | `creation`, `format`, `migration` (from earlier releases), `quarantine` (of damaged files) |
 //! | damaged pages | `layout` (the states that a page concerns), `damage` (their repair) |
 
@@ -16,6 +16,7 @@ pub(crate) mod creation;
 pub(crate) mod damage;
 mod dormant;
 pub(crate) mod durable_index;
+mod erasure;
 pub(crate) mod format;
 pub(crate) mod group_commit;
 pub(crate) mod layout;
@@ -42,6 +43,7 @@ use pontoon_storage::SpaceReport;
 use pontoon_storage::background::BackgroundBudget;
 
 use self::background::{Background, Clear, Job};
+use self::staging::StagingFlag;
 use self::tables::{EngineOptions, Tables};
 use crate::db::{Batch, Table};
 use crate::error::StoreError;
@@ -62,6 +64,8 @@ struct Inner {
     next_slot: Mutex<u64>,
     /// The slots (key prefixes) that may hold snapshots received from a leader, by group.
     images: Mutex<BTreeSet<(GroupId, u64)>>,
+    /// The snapshots that are being received, by group and slot. A reception can outlive its state machine.
+    receptions: Mutex<BTreeMap<(GroupId, u64), StagingFlag>>,
     /// The keyspaces and logs that were not opened at startup, with their sizes in bytes.
     dormant: Mutex<BTreeMap<GroupId, u64>>,
     /// The keyspaces that have leases.
@@ -103,6 +107,7 @@ impl Engine {
         // The numbers of slots whose metadata is lost must not be used again. They are all below this one.
         let is_metadata_lost = !snapshot.holes(Table::Meta, &layout::all_keys()).is_empty();
         let mut next_slot = if is_metadata_lost { snapshot.generation() << 32 } else { 1 };
+        next_slot = next_slot.max(slot::next_slot(&snapshot)?);
         let mut images = BTreeSet::new();
         for (slot, mut meta) in slots {
             next_slot = next_slot.max(slot + 1);
@@ -134,6 +139,7 @@ impl Engine {
             background,
             next_slot: Mutex::new(next_slot),
             images: Mutex::new(images),
+            receptions: Mutex::default(),
             dormant: Mutex::default(),
             leased: Mutex::default(),
             open: Mutex::default(),
@@ -211,6 +217,9 @@ impl Engine {
             let mut dead = Vec::new();
             for group in &meant {
                 self.dormant().remove(group);
+                let of_group = (*group, 0)..=(*group, u64::MAX);
+                let receptions: Vec<_> = self.receptions().range(of_group).map(|(_, it)| it.clone()).collect();
+                receptions.iter().for_each(StagingFlag::stop);
                 let damage = self.damage();
                 if damage.of(*group).is_some() {
                     damage.set_aside(*group)?;
@@ -406,6 +415,10 @@ impl Engine {
 
     pub(crate) fn dormant(&self) -> MutexGuard<'_, BTreeMap<GroupId, u64>> {
         self.0.dormant.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn receptions(&self) -> MutexGuard<'_, BTreeMap<(GroupId, u64), StagingFlag>> {
+        self.0.receptions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a received snapshot is being written under the key prefix `slot`, whose metadata record

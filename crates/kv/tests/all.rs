@@ -4,6 +4,7 @@ mod answers;
 mod background;
 mod compare;
 mod damage;
+mod erasure;
 mod fuzz;
 mod golden;
 mod hostile;

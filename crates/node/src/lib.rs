@@ -68,6 +68,7 @@
 // | requests and their results | `requests`, `flow` (flow control), `apply` |
 // | other stores | `peers`, `lineage` (fencing of wiped or copied directories), `meta` (the registry), `mover` (membership changes) |
 // | leadership, compaction, lazy loading | `elections`, `retention`, `dormant` |
+// | opening, destroying and erasing replicas | `reconcile`, `purge` |
 // | failures | `repair`, `recovery` (from quorum loss), `failure` (injection for tests) |
 // | metrics and logging | `monitoring` |
 //
@@ -114,6 +115,8 @@ mod monitoring;
 pub mod mover;
 mod node;
 mod peers;
+#[doc(hidden)]
+pub mod purge;
 #[doc(hidden)]
 pub mod reconcile;
 #[doc(hidden)]

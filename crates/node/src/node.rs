@@ -115,6 +115,8 @@ struct Inner {
     stopping: AtomicBool,
     vitals: Arc<FailureMonitor>,
     problems: Problems,
+    /// The error of the last pass of `crate::purge`.
+    purge_obstacle: RwLock<Option<String>>,
     /// Set by [`Node::trust_registry`].
     has_registry: AtomicBool,
     threads: Mutex<Threads>,

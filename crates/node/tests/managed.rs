@@ -149,6 +149,27 @@ async fn a_group_moves_back_and_forth_without_a_fourth_voter_and_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_group_leaves_the_files_of_the_log() {
+    const SECRET: &str = "a tenant's secret";
+    let setup = Setup::new(1);
+    let has_secret = || {
+        let files = std::fs::read_dir(setup.dir(1).join("log")).unwrap().map(|file| file.unwrap().path());
+        files.filter_map(|file| std::fs::read(file).ok()).any(|it| String::from_utf8_lossy(&it).contains(SECRET))
+    };
+    let store = found(&setup, &[1]).await.remove(0);
+    let (deleted, kept) = (store.create_group("a", 1).await.unwrap(), store.create_group("b", 1).await.unwrap());
+    deleted.propose(SECRET).await.unwrap();
+    kept.propose("kept").await.unwrap();
+    assert!(has_secret());
+    store.delete_group("a").await.unwrap();
+    assert_eq!(store.pending_purges().await.unwrap(), [deleted.id()]);
+    until("the purge", || async { store.pending_purges().await.unwrap().is_empty().then_some(()) }).await;
+    assert!(!has_secret());
+    assert_eq!(kept.query("").await.unwrap(), "kept");
+    store.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_store_and_a_running_one_are_replaced() {
     let mut setup = Setup::new(5);
     let mut stores = found(&setup, &[1, 2, 3]).await;

@@ -6,7 +6,7 @@
 //! cold tier, advance the journal's start in the `MARKER` file, and only then release the segment.
 //!
 //! The thread also repairs: it checkpoints the journal past a damaged segment, and rewrites a damaged cold
-//! tier.
+//! tier. An erasure uses the same two means.
 
 use std::mem;
 use std::ops::Range;
@@ -25,6 +25,7 @@ use crate::journal::segment::{self, Segment};
 use crate::state::Shared;
 use crate::stats::Counters;
 
+mod erase;
 mod pacer;
 mod rewrite;
 mod salvage;
@@ -47,6 +48,11 @@ pub(crate) fn run(shared: &Shared) {
     while let Some(job) = choice.wait(shared) {
         let outcome = match job {
             Job::Rewrite => rewrite::on_request(shared),
+            Job::BeginErasure => erase::begin(shared),
+            Job::FinishErasure => {
+                erase::finish(shared);
+                Ok(())
+            }
             Job::Checkpoint(oldest) => match Checkpoint::new(shared, oldest).run() {
                 // The checkpoint has marked changes as copied that sled lacks, so no other checkpoint may run
                 // before the rewrite.

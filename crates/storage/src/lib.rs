@@ -98,6 +98,7 @@
 //! - `outline`, `outline_retry`: the second copy of votes, terms and log positions.
 //! - `recovery`: validates and repairs a directory. `opening` runs it for a store, and `records` on an overlay.
 //! - `damage`, `scrub`: the record of damage, and the search for it.
+//! - `erasure`: the removal of destroyed replicas from all files.
 //! - [`records`]: read-only access to a stopped store.
 //! - [`check`]: checks the records of several stores against Raft's safety properties.
 //! - `background`: the budget that checkpoints share with the store's other background work.
@@ -120,6 +121,7 @@ mod config;
 pub mod conformance;
 mod damage;
 pub mod disk;
+mod erasure;
 mod error;
 mod index;
 #[doc(hidden)]
@@ -144,6 +146,8 @@ pub use batch::{Batch, BatchSeq, GroupState, GroupWrite};
 pub use codec::syndrome::flipped_bit;
 pub use config::Options;
 pub use damage::Damage;
+#[doc(hidden)]
+pub use erasure::ErasureStatus;
 pub use error::{InitializeError, NoteError, OpenError, StoreFailed};
 pub use log_store::{GroupLog, LogStore};
 pub use metadata::header::Header;

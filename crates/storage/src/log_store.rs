@@ -38,6 +38,7 @@ use crate::space::{NoSpace, Space, SpaceReport};
 use crate::state::{Done, Note, Pending, Shared, State};
 use crate::stats::Stats;
 
+mod erasure;
 mod raft;
 mod repair;
 
@@ -139,11 +140,10 @@ impl LogStore {
         let committer = Arc::new(Mutex::new(committer));
         let for_writer = (Arc::clone(&shared), Arc::clone(&committer));
         let for_spares = Arc::clone(&shared);
-        let next_file = recovered.next_file;
         let for_checkpoint = Arc::clone(&shared);
         let writer = spawn("log-writer", Box::new(move || committer::run(&for_writer.0, &for_writer.1)))?;
         let others = vec![
-            spawn("log-spares", Box::new(move || spares::run(&for_spares, next_file)))?,
+            spawn("log-spares", Box::new(move || spares::run(&for_spares)))?,
             spawn("log-checkpoint", Box::new(move || checkpoint::run(&for_checkpoint)))?,
         ];
         let threads = Mutex::new(Threads { writer: Some(writer), others });

@@ -53,6 +53,10 @@ pub(crate) fn open(
         }
         Err(error) => return Err(error),
     };
+    // An interrupted dry run has left a copy of the cold tier, which no erasure would reach.
+    if let Some(scratch) = disk.directory().map(|dir| dir.join(SCRATCH)) {
+        dry_run::remove(&scratch).map_err(OpenError::io("remove", scratch.display().to_string()))?;
+    }
     let recovered = recovery::finish(Arc::clone(disk), options, loaded, opened)?;
     for (file, how) in &repairs.files {
         tracing::warn!(file, how, "repaired a damaged file of the log");

@@ -23,6 +23,7 @@ use crate::config::Options;
 use crate::damage::DamageTracker;
 use crate::disk::Disk;
 use crate::disk::unreadable::is_unreadable;
+use crate::erasure::Erasure;
 use crate::error::OpenError;
 use crate::journal::batch_cache::BatchCache;
 use crate::journal::outline;
@@ -93,8 +94,6 @@ pub(crate) struct Recovered {
     /// The journal segment in which writing resumes, at `offset`.
     pub(crate) segment: Arc<Segment>,
     pub(crate) offset: u64,
-    /// The number to use in the name of the next new segment file.
-    pub(crate) next_file: u64,
     /// The outline of `segment`, with `Options::repair`.
     pub(crate) outline: Option<outline::Writer>,
     pub(crate) report: RecoveryReport,
@@ -359,11 +358,14 @@ pub(crate) fn finish(
         spares: scanned.spares.into(),
         spare_wanted: None,
         spare_error: None,
+        next_file,
+        is_making_spare: false,
         retired: scanned.retired,
         recent: BatchCache::new(scanned.next_batch),
         garbage: replayed.garbage,
         damage: DamageTracker::default(),
         wants_rewrite: false,
+        erasure: Erasure::default(),
         unsynced_outlines: Vec::new(),
         wants_outline: false,
         failed: None,
@@ -375,7 +377,7 @@ pub(crate) fn finish(
     for (group, index) in replayed.placeholders {
         shared.entry_damaged(&mut shared.lock(), group, index, codec::PLACEHOLDER.0, true);
     }
-    Ok(Recovered { shared, segment: scanned.active, offset: scanned.offset, next_file, outline, report })
+    Ok(Recovered { shared, segment: scanned.active, offset: scanned.offset, outline, report })
 }
 
 /// Gives each live segment a complete outline, and deletes the outlines of other files. Returns that of the newest segment.

@@ -20,6 +20,7 @@ use crate::cold::tier::ColdTier;
 use crate::config::Options;
 use crate::damage::{DamageTracker, Finding, Part};
 use crate::disk::Disk;
+use crate::erasure::Erasure;
 use crate::error::StoreFailed;
 use crate::index::{CLEAN, ColdGarbage, GroupIndex};
 use crate::journal::batch_cache::BatchCache;
@@ -138,6 +139,10 @@ pub(crate) struct State {
     pub(crate) spare_wanted: Option<u64>,
     /// The error of the last attempt to preallocate a segment, if it failed.
     pub(crate) spare_error: Option<SpareError>,
+    /// The number in the name of the next new segment file.
+    pub(crate) next_file: u64,
+    /// Whether a segment is being preallocated. Its file is then in none of the lists here.
+    pub(crate) is_making_spare: bool,
     /// Segments without live data. Their files can be recycled once no reader references them.
     pub(crate) retired: Vec<Arc<Segment>>,
     pub(crate) recent: BatchCache,
@@ -145,6 +150,7 @@ pub(crate) struct State {
     pub(crate) damage: DamageTracker,
     /// Set from a scrub's request to rewrite the cold tier until the attempt has ended.
     pub(crate) wants_rewrite: bool,
+    pub(crate) erasure: Erasure,
     /// The outlines that the thread which preallocates segments syncs next. It does so about once a second.
     pub(crate) unsynced_outlines: Vec<NamedFile>,
     /// Whether the next group commit first writes the outline of its segment again.
@@ -425,10 +431,11 @@ impl State {
     /// Implements [`LogStore::expiring`](crate::LogStore::expiring): finds the entries that a checkpoint will
     /// soon copy to sled. It looks at all but the newest `live_segments_max - 2` segments, and always skips
     /// the newest one. The caller thus learns of the entries one segment's worth of writes before a
-    /// checkpoint copies them.
+    /// checkpoint copies them. It also looks at the segments that an erasure has outdated.
     pub(crate) fn expiring(&self, live_segments_max: usize, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
         let kept = live_segments_max.saturating_sub(2).max(1);
         let oldest = self.segments.values().next().map(|live| live.first_batch);
+        let kept = self.segments.len().saturating_sub(self.outdated_segments()).clamp(1, kept);
         let end = self.segments.values().rev().nth(kept - 1).map(|live| live.first_batch);
         let batches = oldest.unwrap_or(0)..end.unwrap_or(0);
         if batches.is_empty() {
@@ -445,9 +452,21 @@ impl State {
     }
 
     /// Returns the number of segments by which the journal exceeds its limit, not counting those retained for
-    /// lagging followers.
+    /// lagging followers. An erasure makes the writer leave its segment and the spare early, which must not throttle writes.
     pub(crate) fn excess_segments(&self, options: &Options) -> usize {
-        self.segments.len().saturating_sub(options.live_segments_max + self.kept_segments)
+        let left_early = self.outdated_segments().min(2);
+        self.segments.len().saturating_sub(options.live_segments_max + self.kept_segments + left_early)
+    }
+
+    /// Returns the number of live segments that an erasure has outdated, up to the first that it has not.
+    fn outdated_segments(&self) -> usize {
+        self.segments.values().take_while(|live| self.erasure.outdates(&live.segment)).count()
+    }
+
+    /// Returns whether a segment file that an erasure has outdated may still be in use.
+    pub(crate) fn has_outdated_files(&self) -> bool {
+        let live = self.segments.values().map(|live| &live.segment);
+        self.is_making_spare || live.chain(&self.spares).chain(&self.retired).any(|it| self.erasure.outdates(it))
     }
 
     /// Returns the bytes of active groups' entries in the oldest journal segment, which holds the write
@@ -476,10 +495,11 @@ impl State {
         live.or_else(|| self.spares.iter().find(|spare| spare.id == id))
     }
 
-    /// Returns whether the writer should switch segments now, because its segment is damaged and an intact
+    /// Returns whether the writer should switch segments now, because its segment is damaged or outdated, and an intact
     /// spare is ready.
     pub(crate) fn leaves_segment(&self) -> bool {
-        self.damage.has(Part::Segment(self.newest_segment().segment.id))
+        let newest = &self.newest_segment().segment;
+        (self.damage.has(Part::Segment(newest.id)) || self.erasure.outdates(newest))
             && self.spares.front().is_some_and(|spare| !self.damage.has(Part::Segment(spare.id)))
     }
 

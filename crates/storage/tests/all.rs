@@ -8,6 +8,7 @@ mod contract;
 mod crash;
 mod damage;
 mod dry_run;
+mod erasure;
 mod faults;
 mod golden;
 mod model;

@@ -1,6 +1,7 @@
 //! Compares the database with a model, and tests its guarantees about space, memory and crashes.
 
 mod drafts;
+mod erasure;
 mod faults;
 
 use std::collections::BTreeMap;

@@ -24,7 +24,7 @@ use crate::consent;
 use crate::group::{GroupDescription, TypedId, typed_id};
 use crate::keyspace::bulk;
 use crate::output::{Hex, table, with_shards};
-use crate::units;
+use crate::{purges, units};
 
 /// The default grace period, during which a deleted keyspace can be undeleted.
 const GRACE: Duration = Duration::from_secs(24 * 3600);
@@ -44,7 +44,7 @@ pub(crate) struct DeleteArgs {
     /// Delete the keyspace only if it has this id, which protects a newer keyspace of the same name; skips the prompt
     #[arg(long, value_name = "ID", value_parser = typed_id)]
     id: Option<TypedId>,
-    /// The period during which `undelete` works; 0 removes the data at once [default: 24h]
+    /// The period during which `undelete` works; 0 deletes it permanently [default: 24h]
     #[arg(long, value_name = "D", value_parser = units::grace)]
     grace: Option<Duration>,
     /// Delete the keyspaces listed in this file (names, CSV or JSON); `-` is standard input
@@ -79,6 +79,9 @@ struct Deleted {
     /// The shards that were deleted with the keyspace.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     shards: Vec<String>,
+    /// After a permanent deletion, whether each store's files may still hold the data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    purges: Option<Vec<purges::Row>>,
 }
 
 fn time(ms: u64) -> String {
@@ -104,7 +107,7 @@ fn question(name: &str, found: &DescribeKeyspaceResponse, grace: Duration) -> St
         ),
     };
     let then = if grace.is_zero() {
-        "Its data is removed at once and cannot be recovered.".to_owned()
+        "It cannot be undeleted, and the stores remove its data.".to_owned()
     } else {
         format!(
             "For {} `pontoon keyspace undelete {name}` can bring it back, then its data is gone.",
@@ -195,13 +198,18 @@ pub(crate) async fn retire(
     });
     let RetireResponse { until_ms, shards } = retired.await?;
     let (noun, also) = (kind.noun(), with_shards(&shards));
-    let deleted = Deleted { name, deleted: true, id: Hex(id), until: until_ms.map(time), shards };
+    // The response does not have the shards' ids, so ask about all deleted groups then.
+    let groups = if shards.is_empty() { vec![id] } else { Vec::new() };
+    let stores = if until_ms.is_none() { purges::list(global, &groups).await.ok() } else { None };
+    let pending = purges::describe(stores.as_deref());
+    let purges = stores.map(|stores| stores.into_iter().map(purges::Row::from).collect());
+    let deleted = Deleted { name, deleted: true, id: Hex(id), until: until_ms.map(time), shards, purges };
     global.output.print(&deleted, |d| match &d.until {
         Some(until) => format!(
             "{noun} {} is deleted{also}; until {until} `pontoon {noun} undelete {}` can bring it back",
             d.name, d.name
         ),
-        None => format!("{noun} {}{also} is deleted with all its data", d.name),
+        None => format!("{noun} {}{also} is permanently deleted\n{pending}", d.name),
     })
 }
 

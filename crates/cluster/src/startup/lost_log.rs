@@ -62,6 +62,17 @@ pub fn begin(dir: &Path, error: &OpenError) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Returns whether the data directory may have a quarantined log.
+pub(crate) fn is_quarantined(dir: &Path) -> bool {
+    pontoon_platform::fs::exists(dir.join("log").join(QUARANTINE)).unwrap_or(true)
+}
+
+/// Durably deletes the quarantined log.
+pub(crate) fn delete_quarantined(dir: &Path) -> io::Result<()> {
+    fs::remove_dir_all(dir.join("log").join(QUARANTINE))?;
+    File::open(dir.join("log"))?.sync_all()
+}
+
 /// If [`begin`] has marked the data directory, quarantines its files and prepares it to join through `remotes`. Safe
 /// to repeat after a crash at any point.
 ///

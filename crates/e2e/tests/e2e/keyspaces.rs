@@ -9,5 +9,6 @@ mod keyspace_lists;
 mod log_lifecycle;
 mod log_trimming;
 mod logs;
+mod purges;
 mod routing;
 mod unnamed;

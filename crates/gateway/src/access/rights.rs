@@ -130,6 +130,7 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.Placement/CheckStop", Viewer, No),
     ("/pontoon.v1.Placement/DrainStore", OperatorWithQuorum, No),
     ("/pontoon.v1.Placement/SetKeyspace", OperatorWithQuorum, No),
+    ("/pontoon.v1.Purges/ListPurges", Viewer, No),
     // A recovery can lose the acknowledged writes of many tenants.
     ("/pontoon.v1.QuorumRecovery/ApplyRecovery", Admin, No),
     ("/pontoon.v1.QuorumRecovery/GetRecovery", Viewer, No),

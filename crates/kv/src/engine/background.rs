@@ -120,6 +120,9 @@ impl Clear {
         let mut batch = Batch::default();
         batch.remove(Table::Meta, slot::cursor_key(self.slot));
         batch.remove(Table::Meta, slot::meta_key(self.slot));
+        let next_slot = slot::next_slot(&tables.snapshot())?.max(self.slot + 1);
+        batch.forget(Table::Meta, &layout::only(slot::NEXT_SLOT_KEY));
+        batch.insert(Table::Meta, slot::NEXT_SLOT_KEY, next_slot.to_be_bytes());
         tables.db.commit(&batch)?;
         let (bytes, live_bytes) = (self.bytes.unwrap_or_default(), tables.db.disk_usage().live_bytes);
         if bytes > live_bytes / THOROUGH_CLEANING_DIVISOR {

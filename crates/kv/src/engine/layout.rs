@@ -33,6 +33,13 @@ fn keys_of_slots(slots: RangeInclusive<u64>) -> KeyRange {
     keys::slot_prefix(*slots.start()).to_vec()..next.as_deref().unwrap_or(END_OF_KEYS).to_vec()
 }
 
+/// Returns the ranges of the keys of all slots but `slots`.
+pub(crate) fn keys_of_other_slots(slots: &BTreeSet<u64>) -> Vec<KeyRange> {
+    let starts = [Vec::new()].into_iter().chain(slots.iter().map(|slot| keys_of(*slot).end));
+    let ends = slots.iter().map(|slot| keys_of(*slot).start).chain([END_OF_KEYS.to_vec()]);
+    starts.zip(ends).map(|(start, end)| start..end).filter(|range| !range.is_empty()).collect()
+}
+
 /// Returns the ranges of all records of a slot, including its metadata.
 pub(crate) fn records_of(slot: u64) -> impl Iterator<Item = (Table, KeyRange)> {
     let meta = [slot::meta_key(slot), slot::cursor_key(slot)].map(|key| (Table::Meta, only(&key)));

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use pontoon_node::state_machine::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink};
+use pontoon_platform::sync::Mutex;
 use pontoon_raft_core::types::LogIndex;
 
 use crate::db::{Batch, Table};
@@ -17,18 +18,31 @@ use crate::error::StoreError;
 use crate::mvcc::frames::{Header, Parser, Records, Staged, bad};
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 
-/// Cancels the reception of a snapshot when a newer one replaces it.
+/// Cancels the reception of a snapshot when a newer one replaces it, or when its group is destroyed.
 #[derive(Clone, Default)]
-pub(crate) struct StagingFlag(Arc<AtomicBool>);
+pub(crate) struct StagingFlag(Arc<Reception>);
+
+#[derive(Default)]
+struct Reception {
+    is_cancelled: AtomicBool,
+    /// Held from a check of the flag until the end of the commit that it allows.
+    committing: Mutex<()>,
+}
 
 impl StagingFlag {
     pub(crate) fn cancel(&self) {
-        self.0.store(true, Ordering::Release);
+        self.0.is_cancelled.store(true, Ordering::Release);
+    }
+
+    /// Cancels the reception, and waits until it can commit nothing more.
+    pub(super) fn stop(&self) {
+        self.cancel();
+        drop(self.0.committing.lock());
     }
 
     fn check(&self) -> io::Result<()> {
-        if self.0.load(Ordering::Acquire) {
-            return Err(io::Error::other("a newer snapshot has replaced this one"));
+        if self.0.is_cancelled.load(Ordering::Acquire) {
+            return Err(io::Error::other("a newer snapshot has replaced this one, or the replica is destroyed"));
         }
         Ok(())
     }
@@ -68,6 +82,7 @@ impl<R: Records> SnapshotReceiver<R> {
         meta.applied = index;
         tables.put_slot(slot, &meta)?;
         engine.note_image(live.group, slot);
+        engine.receptions().insert((live.group, slot), flag.clone());
         let staged = Staged { slot, meta, batch: Batch::default() };
         Ok(Self {
             engine: engine.clone(),
@@ -95,6 +110,8 @@ impl<R: Records> SnapshotReceiver<R> {
         self.records.flush(&mut self.staged);
         self.batch_bytes = 0;
         let batch = std::mem::take(&mut self.staged.batch);
+        let _committing = self.flag.0.committing.lock();
+        self.flag.check()?;
         self.engine.tables().db.load(&batch).map(drop).map_err(io::Error::other)
     }
 }
@@ -141,6 +158,7 @@ impl<R: Records> SnapshotSink for SnapshotReceiver<R> {
 
 impl<R> Drop for SnapshotReceiver<R> {
     fn drop(&mut self) {
+        self.engine.receptions().remove(&(self.staged.meta.group, self.staged.slot));
         if !self.finished {
             self.engine.submit(Clear::new(self.staged.slot));
         }

@@ -20,6 +20,10 @@ pub(crate) const GROUP_PREFIX: u8 = b'g';
 const ASIDE_PREFIX: u8 = b'k';
 const FORMAT: u8 = 1;
 
+/// The key of a big-endian number that is above all cleared slots. It keeps a restart from using their numbers again, which
+/// would hide their garbage from an erasure. Earlier releases ignore it.
+pub(crate) const NEXT_SLOT_KEY: &[u8] = b"n";
+
 /// The lifecycle state of a slot, the key prefix under which one copy of a group's state is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlotState {
@@ -163,7 +167,13 @@ fn key(prefix: u8, slot: u64) -> [u8; 9] {
 
 /// Whether `key` has the form of a key of the table `meta`.
 pub(crate) fn is_meta_table_key(key: &[u8]) -> bool {
-    key.len() == 9 && [META_PREFIX, CURSOR_PREFIX, GROUP_PREFIX, ASIDE_PREFIX].contains(&key[0])
+    key == NEXT_SLOT_KEY || (key.len() == 9 && [META_PREFIX, CURSOR_PREFIX, GROUP_PREFIX, ASIDE_PREFIX].contains(&key[0]))
+}
+
+/// Reads the record at [`NEXT_SLOT_KEY`]; 0 if there is none, or if it is lost.
+pub(crate) fn next_slot(snapshot: &Snapshot) -> Result<u64, StoreError> {
+    let record = snapshot.unchecked().get(Table::Meta, NEXT_SLOT_KEY)?;
+    Ok(record.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
 pub(crate) fn meta_key(slot: u64) -> [u8; 9] {

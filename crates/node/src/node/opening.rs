@@ -444,4 +444,15 @@ impl Node {
         self.inner.doubts.settled(group);
         Ok(())
     }
+
+    /// Returns the reason why the last attempt to remove deleted groups from the files has failed, if it has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn purge_obstacle(&self) -> Option<String> {
+        self.inner.purge_obstacle.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_purge_obstacle(&self, obstacle: Option<String>) {
+        *self.inner.purge_obstacle.write().unwrap_or_else(PoisonError::into_inner) = obstacle;
+    }
 }

@@ -191,6 +191,7 @@ impl Node {
             stopping: AtomicBool::new(false),
             vitals,
             problems,
+            purge_obstacle: RwLock::default(),
             has_registry: AtomicBool::new(false),
             threads: Mutex::new(Some((pool, tasks))),
         };

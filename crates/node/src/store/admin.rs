@@ -149,6 +149,9 @@ impl Store {
     /// Deletes a group, and waits until no store that this one reaches serves it. Every store then deletes the log and the
     /// directory of its replica, a stopped store when it returns.
     ///
+    /// The group's commands are still in the stores' shared log files when this returns. Each store replaces those files in the
+    /// background within ten minutes; see [`pending_purges`](Self::pending_purges).
+    ///
     /// # Errors
     /// The group does not exist.
     pub async fn delete_group(&self, name: &str) -> Result<(), ClusterError> {
@@ -167,6 +170,17 @@ impl Store {
             Ok(())
         };
         managed.retry(is_closed).await
+    }
+
+    /// Returns the deleted groups whose commands or states may still be in this store's files. It covers every group that was
+    /// deleted before the call. Each store answers only for itself.
+    ///
+    /// # Errors
+    /// The cluster's registry has no quorum.
+    pub async fn pending_purges(&self) -> Result<Vec<GroupId>, ClusterError> {
+        let managed = self.ready().await?;
+        let registry = managed.retry(|| managed.current()).await?;
+        Ok(crate::purge::pending(managed.node.log(), &registry))
     }
 
     /// Moves a group's replica from the store `from` to the store `to`, and waits until the move is complete. The old

@@ -494,9 +494,10 @@ impl Store {
             unopened: watch::Sender::default(),
             observer: management.observer,
         });
-        let replicas = Replicas::of(self, &managed);
+        let (replicas, purges) = (Replicas::of(self, &managed), Replicas::of(self, &managed).purge());
         self.tasks.extend([
             tokio::spawn(replicas.run(roster.clone(), machine)),
+            tokio::spawn(purges),
             tokio::spawn(Peers { managed: Arc::clone(&managed), roster, own }.run()),
             tokio::spawn(announce_build(Arc::clone(&managed))),
             tokio::spawn(move_replicas(Arc::clone(&managed))),

@@ -1,5 +1,6 @@
 //! The managed store's side of the reconciler (`crate::reconcile`): the application's state machines and their directories.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
@@ -22,6 +23,7 @@ use crate::error::describe;
 use crate::meta::internal::Versions;
 use crate::meta::{ClusterVersion, GroupKind, GroupRecord, META_GROUP, Registry, RegistryMachine};
 use crate::node::{Creation, Node};
+use crate::purge;
 use crate::reconcile::{Event, Host, HostError, Placed, Reconciler, open_replicas};
 use crate::state_machine::StateMachine;
 
@@ -70,6 +72,20 @@ impl Replicas {
                 } => {}
             }
         }
+    }
+
+    /// Removes deleted groups from the log's files until the task is aborted. A state has files of its own, which the
+    /// reconciler deletes.
+    pub(super) async fn purge(self) {
+        let this = Arc::new(self);
+        let are_states_gone = |groups: BTreeSet<GroupId>, _| {
+            let this = Arc::clone(&this);
+            blocking(move || match this.states()?.into_iter().find(|group| groups.contains(group)) {
+                Some(group) => Err(format!("the directory of group {group} is not deleted yet").into()),
+                None => Ok(()),
+            })
+        };
+        purge::run(this.node().clone(), this.managed.registry.clone(), are_states_gone).await;
     }
 
     /// Closes the replicas that this build can no longer run. The reconciler then fails to open them, and reports the reason.

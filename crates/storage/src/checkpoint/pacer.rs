@@ -86,7 +86,7 @@ impl Pacer {
 }
 
 /// Returns whether the checkpoint thread's work can wait. Writes are throttled at two excess segments, so that holds only
-/// until the first is half full. A repair and a lack of disk space never wait.
+/// until the first is half full. A repair, a lack of disk space and a late erasure never wait.
 fn has_room(shared: &Shared, state: &State) -> bool {
     let options = &shared.options;
     let is_early = match state.excess_segments(options) {
@@ -94,5 +94,5 @@ fn has_room(shared: &Shared, state: &State) -> bool {
         1 => state.newest_segment().last_batch_at() < options.segment_bytes / 2,
         _ => false,
     };
-    is_early && !state.damage.has_parts() && shared.worst_space() == Space::Enough
+    is_early && !state.damage.has_parts() && !state.erasure.is_urgent() && shared.worst_space() == Space::Enough
 }

@@ -1,5 +1,5 @@
-//! Rewrites the cold tier (the sled database): when it is damaged, when a scrub cannot verify it otherwise, and when
-//! its file is much larger than its contents. sled reuses free space but never returns it to the file system.
+//! Rewrites the cold tier (the sled database): when it is damaged, when a scrub cannot verify it otherwise, for an erasure,
+//! and when its file is much larger than its contents. sled reuses free space but never returns it to the file system.
 //!
 //! Only entries are read from the old database. All other contents come from the in-memory index, so damage to
 //! them is not carried over.
@@ -57,7 +57,8 @@ pub(super) fn on_request(shared: &Shared) -> Result<(), Failure> {
     outcome
 }
 
-fn if_space_allows(shared: &Shared) -> Result<(), Failure> {
+/// Rewrites the sled database. Leaves it as it is if the new one does not fit, or cannot be written.
+pub(super) fn if_space_allows(shared: &Shared) -> Result<(), Failure> {
     // The new database and its outline occupy disk space in addition to the old ones.
     let copies = if shared.options.repair { 3 } else { 2 };
     let (free, live_bytes) = (shared.disk.free_bytes().unwrap_or(0), shared.cold.contents().bytes);

@@ -4,7 +4,7 @@
 //!
 //! A leader that retains its log for a follower keeps most of each segment live. Such segments stay in the
 //! journal, up to `Options::kept_segments_max`. A damaged segment never stays: the writer leaves it, and it is
-//! checkpointed at once, after all older ones.
+//! checkpointed at once, after all older ones. A segment that an erasure has outdated stays only for a limited time.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,11 +14,14 @@ use pontoon_platform::sync::MutexGuard;
 use pontoon_platform::time::Instant;
 
 use crate::damage::Part;
+use crate::erasure::{self, Erasure, ErasureStatus};
 use crate::journal::segment::Segment;
 use crate::state::{Shared, State};
 
 /// Retry interval for a checkpoint or a repair that is blocked by a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for checking the progress of an erasure, which depends on the time and on the other threads.
+const ERASURE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval for re-checking a segment whose live data is shrinking. The segment is checkpointed unless its
 /// live bytes fell by at least an eighth during the interval.
 const SHRINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -28,6 +31,8 @@ pub(super) enum Job {
     Checkpoint(Oldest),
     /// Rewrite the cold tier, because it is damaged or a scrub has requested it.
     Rewrite,
+    BeginErasure,
+    FinishErasure,
 }
 
 /// The oldest segment, which the next checkpoint frees, and the range of batches in it.
@@ -46,8 +51,8 @@ pub(super) struct Scheduler {
     rewrite_at: Option<Instant>,
 }
 
-/// Makes the writer leave a damaged segment even if the store is idle, by queueing an empty batch.
-fn leave_damaged_segment(shared: &Shared, state: &mut State) {
+/// Makes the writer leave a damaged or outdated segment even if the store is idle, by queueing an empty batch.
+fn leave_segment(shared: &Shared, state: &mut State) {
     if state.leaves_segment() && state.queue.is_empty() && !state.committing {
         shared.queue_empty_batch(state);
     }
@@ -56,7 +61,9 @@ fn leave_damaged_segment(shared: &Shared, state: &mut State) {
 /// Waits for a notification. While a repair is pending, the wait has a timeout, because nothing signals that
 /// disk space or a spare segment has become available.
 fn wait_for_work<'a>(shared: &'a Shared, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-    if state.damage.has_parts() || state.wants_rewrite {
+    if state.erasure.status() == ErasureStatus::Running {
+        shared.checkpoint_work.wait_for(state, ERASURE_POLL_INTERVAL).0
+    } else if state.damage.has_parts() || state.wants_rewrite {
         shared.checkpoint_work.wait_for(state, RETRY_INTERVAL).0
     } else {
         shared.checkpoint_work.wait(state)
@@ -76,12 +83,19 @@ impl Scheduler {
                 self.rewrite_at = Some(Instant::now());
                 return Some(Job::Rewrite);
             }
-            leave_damaged_segment(shared, &mut state);
+            match state.erasure {
+                Erasure::Requested { .. } => return Some(Job::BeginErasure),
+                Erasure::Journal { .. } if !state.has_outdated_files() => return Some(Job::FinishErasure),
+                _ => {}
+            }
+            leave_segment(shared, &mut state);
+            let is_outdated = state.erasure.wants_checkpoints()
+                && state.segments.values().rev().skip(1).any(|live| state.erasure.outdates(&live.segment));
             let is_damaged =
                 state.segments.keys().rev().skip(1).any(|id| state.damage.has(Part::Segment(*id)));
             let options = &shared.options;
             let beyond = state.segments.len().saturating_sub(options.live_segments_max);
-            if beyond == 0 && !is_damaged {
+            if beyond == 0 && !is_damaged && !is_outdated {
                 state.kept_segments = 0;
                 state = wait_for_work(shared, state);
                 continue;
@@ -99,7 +113,12 @@ impl Scheduler {
             if state.stopping || state.failed.is_some() {
                 return None;
             }
+            if is_outdated && !erasure::has_space(options, free) {
+                state.erasure = Erasure::Stopped;
+                continue;
+            }
             let may_keep = !is_damaged
+                && !(is_outdated && state.erasure.forbids_keeping())
                 && state.segments.len() < options.kept_segments_max
                 && free >= 4 * options.space_reserve_bytes;
             if may_keep {
@@ -110,7 +129,7 @@ impl Scheduler {
                 // is shrinking. The second case applies only if segments were already being retained for a
                 // lagging follower, because otherwise no large log compaction is about to happen.
                 if is_kept || (state.kept_segments > 0 && self.shrinks(oldest.segment.id, needed, much)) {
-                    state.kept_segments = state.segments.len() - options.live_segments_max;
+                    state.kept_segments = state.segments.len().saturating_sub(options.live_segments_max);
                     tracing::debug!(beyond, needed, "segments are kept");
                     state = if is_kept {
                         wait_for_work(shared, state)

@@ -25,6 +25,12 @@ pub(crate) fn file_name(generation: u64) -> String {
     format!("{}cold-{generation:08x}", outline::PREFIX)
 }
 
+/// Returns whether a file is the outline of a database other than `generation`.
+pub(crate) fn is_of_other_generation(name: &str, generation: u64) -> bool {
+    name.strip_prefix(outline::PREFIX).is_some_and(|rest| rest.starts_with("cold-"))
+        && !name.starts_with(&file_name(generation))
+}
+
 /// Splits the value of an entry into the entry's length and the bytes that are there.
 fn split_entry(value: &[u8]) -> Result<(usize, &[u8]), DecodeError> {
     let mut fields = Decoder::new(value);

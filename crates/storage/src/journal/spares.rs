@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::background::Priority;
 use crate::damage::Part;
+use crate::erasure::{Erasure, ErasureStatus};
 use crate::journal::segment::{self, Segment};
 use crate::outline_retry::Retry;
 use crate::space::{self, Space};
@@ -29,7 +30,7 @@ const RETIRED_MAX: usize = 2;
 
 /// The main loop of the thread that preallocates journal segments. Runs until the writer thread has exited,
 /// because the writer may still need a segment during shutdown.
-pub(crate) fn run(shared: &Shared, mut next_file: u64) {
+pub(crate) fn run(shared: &Shared) {
     let (mut newest, mut outline_retry) = (0, Retry::default());
     loop {
         let Some(job) = wait_for_work(shared, &mut newest) else { return };
@@ -46,7 +47,7 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
             shared.space.at_best_low();
         }
         if job.make {
-            make_one(shared, &job, &mut next_file);
+            make_one(shared, &job);
         }
         if let Err(e) = repair_metadata(shared) {
             tracing::warn!(error = %e, "cannot replace a metadata file of the log; will retry");
@@ -136,19 +137,21 @@ fn repair_metadata(shared: &Shared) -> io::Result<()> {
 }
 
 /// Takes a segment file for recycling: one of the given size that a checkpoint has freed and no reader
-/// references.
+/// references, unless an erasure has outdated it.
 fn take_retired(state: &mut State, bytes: u64) -> Option<Arc<Segment>> {
-    let at = state.retired.iter().position(|s| s.bytes == bytes && Arc::strong_count(s) == 1)?;
+    let is_free = |s: &Arc<Segment>| Arc::strong_count(s) == 1 && !state.erasure.outdates(s);
+    let at = state.retired.iter().position(|s| s.bytes == bytes && is_free(s))?;
     Some(state.retired.swap_remove(at))
 }
 
-fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
+fn make_one(shared: &Shared, job: &Job) {
     let (small, retired): (Vec<Arc<Segment>>, _) = {
         let mut state = shared.lock();
         // If the writer is blocked, any existing spare segments are too small for its oversized write.
         // Discard them, and likewise damaged ones. The new segment reuses the id of the first discarded one.
         let discards = job.urgent || has_damaged_spare(&state);
         let small = if discards { mem::take(&mut state.spares).into() } else { Vec::new() };
+        state.is_making_spare = true;
         (small, take_retired(&mut state, job.bytes))
     };
     let made = (|| {
@@ -165,12 +168,13 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
             }
             // The scrub skips freed segments, so one may have been truncated or deleted unnoticed.
             Some(old) => {
-                segment::remove(&*shared.disk, &old).and_then(|()| make_new(shared, job, id, next_file))
+                segment::remove(&*shared.disk, &old).and_then(|()| make_new(shared, job, id))
             }
-            None => make_new(shared, job, id, next_file),
+            None => make_new(shared, job, id),
         }
     })();
     let mut state = shared.lock();
+    state.is_making_spare = false;
     match made {
         Ok(spare) => {
             debug_assert_eq!(spare.id, state.next_segment(), "segment ids have no gaps");
@@ -179,6 +183,10 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
         }
         Err(e) => {
             tracing::warn!(error = %e, "cannot preallocate a journal segment; will retry");
+            // The next attempt may then recycle an outdated file.
+            if state.erasure.status() == ErasureStatus::Running {
+                state.erasure = Erasure::Stopped;
+            }
             state.spare_error = Some(SpareError { what: e.to_string(), urgent: job.urgent });
         }
     }
@@ -186,7 +194,7 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
     shared.progress.notify();
 }
 
-fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Result<Segment> {
+fn make_new(shared: &Shared, job: &Job, id: u32) -> io::Result<Segment> {
     // If the writer is blocked on this segment, it may use the disk space that is normally kept in reserve.
     let reserve = if job.urgent { 0 } else { shared.options.space_reserve_bytes };
     let free = shared.disk.free_bytes()?;
@@ -194,8 +202,11 @@ fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Res
         let text = format!("{free} bytes are free, {} and a reserve of {reserve} are needed", job.bytes);
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
-    let name = segment::file_name(*next_file);
-    *next_file += 1;
+    let name = {
+        let mut state = shared.lock();
+        state.next_file += 1;
+        segment::file_name(state.next_file - 1)
+    };
     // Throttle zero-filling the new segment until the active one is half full, because the fill competes with the
     // journal syncs that clients wait for.
     let rest = || {
@@ -219,7 +230,7 @@ fn drop_surplus(shared: &Shared) -> io::Result<()> {
         let mut state = shared.lock();
         let mut kept = 0;
         let (keep, drop) = mem::take(&mut state.retired).into_iter().partition(|s| {
-            let reusable = s.bytes == shared.options.segment_bytes;
+            let reusable = s.bytes == shared.options.segment_bytes && !state.erasure.outdates(s);
             kept += usize::from(reusable);
             (reusable && kept <= RETIRED_MAX) || Arc::strong_count(s) > 1
         });

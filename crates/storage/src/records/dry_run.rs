@@ -107,7 +107,8 @@ impl Drop for Scratch {
     }
 }
 
-fn remove(dir: &Path) -> io::Result<()> {
+/// Removes a scratch directory, if it exists.
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

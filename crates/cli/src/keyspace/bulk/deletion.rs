@@ -23,6 +23,8 @@ use super::{BATCH, RESPONSE_TIMEOUT, Tally, send_all};
 use crate::client::pending::{deleted_id, until_settled};
 use crate::connect::{Retry, StoreChannel, ask, ask_any};
 use crate::keyspace::list_file::{self, Entry};
+use crate::output::note;
+use crate::purges;
 use crate::output::Hex;
 use crate::{Global, consent};
 
@@ -213,7 +215,7 @@ fn confirm(entries: &[Entry], purge: bool) -> anyhow::Result<()> {
     }
     let [first, last] =
         [entries.first(), entries.last()].map(|entry| entry.map_or("", |entry| entry.name.as_str()));
-    let data = if purge { " Their data is removed at once and cannot be recovered." } else { "" };
+    let data = if purge { " They cannot be undeleted, and the stores remove their data." } else { "" };
     let question = format!(
         "{total} keyspaces are about to be deleted, from {first} to {last}. They and their shards stop serving clients.{data}\nType their \
          number to delete them:"
@@ -256,7 +258,11 @@ pub(crate) async fn delete(
     for keyspaces in [shards, others] {
         call_each(keyspaces, &mut tally, global, &retire).await?;
     }
-    tally.finish(global, ["deleted", "already gone"])
+    tally.finish(global, ["deleted", "already gone"])?;
+    if purge {
+        purges::describe(purges::list(global, &[]).await.ok().as_deref()).lines().for_each(note);
+    }
+    Ok(())
 }
 
 /// Undeletes the keyspaces of a list.

@@ -109,4 +109,11 @@ async fn a_store_whose_log_is_lost_joins_again_only_if_it_is_configured_to() {
     cluster.restart(2);
     assert_eq!(cluster.range(2, "k", false).await.kvs[0].value, "before");
     assert!(cluster.data_dir(2).join("log/damaged/MARKER").exists());
+
+    // The quarantined log may hold any group, so a purge deletes it.
+    let cli = cluster.cli(0);
+    cli.done(&["keyspace", "create", "a"]);
+    cli.done(&["keyspace", "delete", "a", "--yes", "--grace", "0"]);
+    pontoon_harness::until("all stores are clean", || cli.try_run(&["store", "purges"]).0 == Some(0)).await;
+    assert!(!cluster.data_dir(2).join("log/damaged").exists());
 }
