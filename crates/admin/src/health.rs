@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use pontoon_archive::internal::CurrentHistory;
 use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
 use pontoon_cluster::internal::{HistoryCheck, KeyRefused, Restorable, Starts, WorkKind, silent_keyspaces};
 use pontoon_cluster::{dormant, maintenance, now_ms, restart};
@@ -396,11 +397,13 @@ impl AdminService {
     /// Returns the progress of the jobs of one kind that write or follow a continuous backup.
     fn backups(&self, kind: WorkKind) -> Vec<api::FollowingBackup> {
         let works = self.engine.works().list().into_iter().filter(|(work, _)| kind.matches(&work.kind));
+        let history = self.engine.works().details::<CurrentHistory>().filter(|_| kind == WorkKind::Archive);
         let reported = works.map(|(work, _)| api::FollowingBackup {
             place: work.place,
             behind_ms: millis(work.behind),
             trouble: work.trouble,
             key_refused: kind == WorkKind::Archive && self.engine.works().details::<KeyRefused>().is_some(),
+            key: history.as_ref().and_then(CurrentHistory::key_id).unwrap_or_default(),
         });
         reported.collect()
     }

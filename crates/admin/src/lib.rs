@@ -33,6 +33,7 @@ mod bulk;
 mod closing;
 mod connections;
 mod credentials;
+mod erasures;
 mod flow;
 mod groups;
 mod health;
@@ -257,6 +258,7 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
     let routes = Routes::new(AdminServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(CredentialsServer::new(admin.clone()))
+        .add_service(api::erasures_server::ErasuresServer::new(admin.clone()))
         .add_service(api::logs_server::LogsServer::new(admin.clone()))
         .add_service(OperatorsServer::new(admin.clone()))
         .add_service(PlacementServer::new(admin.clone()))

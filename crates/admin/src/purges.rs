@@ -21,7 +21,8 @@ impl AdminService {
         let own = self.own_purges(&groups).await;
         let registry = self.registry();
         // A reserved store has not joined yet.
-        let others = registry.stores.values().filter(|it| it.store != own.store && it.state() != StoreState::Reserved);
+        let others =
+            registry.stores.values().filter(|it| it.store != own.store && it.state() != StoreState::Reserved);
         let mut stores = join_all(others.map(|store| self.purges_at(store, &groups))).await;
         stores.push(own);
         stores.sort_by(|a, b| a.name.cmp(&b.name));
@@ -34,7 +35,8 @@ impl AdminService {
         own.name.clone_from(&self.header.name);
         if !is_current && groups.is_empty() {
             own.set_state(State::Pending);
-            own.reason = "it reaches no quorum of the registry (group meta), and may not know of a deletion".to_owned();
+            own.reason = "it reaches no quorum of the registry (group meta), and may not know of a deletion"
+                .to_owned();
         }
         own
     }
@@ -49,7 +51,8 @@ impl AdminService {
             PurgesClient::new(self.channel_to(store.store)?).list_purges(request).await
         };
         let reason = match tokio::time::timeout(REMOTE_TIMEOUT, ask).await {
-            Ok(Ok(answer)) => match answer.into_inner().stores.into_iter().find(|it| it.store == store.store) {
+            Ok(Ok(answer)) => match answer.into_inner().stores.into_iter().find(|it| it.store == store.store)
+            {
                 Some(purges) => return purges,
                 None => "another store has answered at its address",
             },
@@ -59,13 +62,21 @@ impl AdminService {
             }
             _ => "it does not respond, and removes the bytes when it returns",
         };
-        StorePurges { store: store.store, name: store.name.clone(), reason: reason.to_owned(), ..Default::default() }
+        StorePurges {
+            store: store.store,
+            name: store.name.clone(),
+            reason: reason.to_owned(),
+            ..Default::default()
+        }
     }
 }
 
 #[tonic::async_trait]
 impl Purges for AdminService {
-    async fn list_purges(&self, request: Request<ListPurgesRequest>) -> Result<Response<ListPurgesResponse>, Status> {
+    async fn list_purges(
+        &self,
+        request: Request<ListPurgesRequest>,
+    ) -> Result<Response<ListPurgesResponse>, Status> {
         let stores = match Relay::hops(&request) {
             0 => self.purges(request.into_inner().groups).await,
             _ => vec![self.own_purges(&request.get_ref().groups).await],

@@ -22,6 +22,7 @@ pub(crate) mod keys;
 pub(crate) mod piece;
 pub(crate) mod records;
 pub(crate) mod segment;
+pub(crate) mod standby_erasures;
 pub(crate) mod timeline;
 
 /// Displays an id as 16 hex digits.

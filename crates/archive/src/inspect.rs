@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use crate::compat::manifest::Manifest;
 use crate::error::Error;
-use crate::format::Hex;
 use crate::format::catalogue::GroupKind;
+use crate::format::{Hex, keys};
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::{
     CONCURRENT_LISTINGS, Query, check_key, choose_history, no_catalogue, no_histories,
@@ -171,6 +171,12 @@ impl BackupListing {
                 Ok(None) => {}
                 Err(error) => self.problems.push(error.to_string()),
             }
+        }
+        let erased = keys::erased(bucket).await?;
+        groups.retain(|id, _| !erased.contains(id));
+        for key in bucket.data_keys().await?.iter().filter(|key| erased.contains(&key.owner)) {
+            self.problems
+                .push(format!("{} is the data key of an erased group; erase the group again", key.object()));
         }
         let inventory = Inventory::load(bucket).await?;
         self.problems.extend_from_slice(inventory.problems());

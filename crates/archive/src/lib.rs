@@ -15,6 +15,7 @@
 //!   PREFIX/HISTORY/copies/ID_PIECE            a full copy in an object of its own
 //!   PREFIX/HISTORY/keys/ID/KEY                a group's data key, wrapped with the operator's key
 //!   PREFIX/HISTORY/erased/ID                  the marker of an erased group
+//!   PREFIX/HISTORY/erased-at-standby/ID-CLUSTER a standby's confirmation of an erasure
 //!   PREFIX/HISTORY/PRUNED                     the time before which objects were deleted
 //!   PREFIX/HISTORY/ownership/NUMBER           a standby's promotions
 //!   PREFIX/HISTORY/incoming/FENCE_ID          the incoming keyspaces that a standby's fence has stopped
@@ -39,7 +40,7 @@
 //! - `reader`: finds a restore point in a backup of any release, and assembles a group from its pieces.
 //! - `migration`: live import from and export to an etcd.
 //! - [`session`], [`snapshot`]: the connection to a cluster; snapshots and files of single groups.
-//! - `backup`, `restore`, `rewind`, `inspect`, `rekey`: the operations.
+//! - `backup`, `restore`, `rewind`, `inspect`, `rekey`, `erasure`: the operations.
 //! - `loader`: fills an incoming keyspace, for restores, clones, imports, standbys and moves.
 //! - `operators`: copies operators from a backup or another cluster.
 //! - `moves`: moves a keyspace to another cluster ([`move_keyspace`]).
@@ -51,6 +52,7 @@ mod backup;
 mod clock;
 mod compat;
 mod continuous;
+mod erasure;
 mod error;
 mod format;
 mod inspect;
@@ -72,6 +74,7 @@ mod tests;
 pub use backup::export::{BackupExportOptions, BackupExportReport, ExportedGroup, export_backup};
 pub use backup::{BackupOptions, BackupReport, backup};
 pub use continuous::archivist::{Archivist, KeyPolicy};
+pub use erasure::{BackupErasure, CataloguedTenant, erase_from_backup};
 pub use error::Error;
 pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};
 pub use format::history::{History, current_history, histories};
@@ -104,6 +107,7 @@ pub use standby::{LiftedFence, StandbyTask, lift_fence};
 
 /// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
 pub mod internal {
+    pub use crate::erasure::{CurrentHistory, Identified};
     pub use crate::session::calls::{log_in, request};
 }
 

@@ -11,6 +11,7 @@
 //! | `standby/state.rs` | the follower's state, and the choice of the next pieces |
 //! | `standby/loading.rs` | applies pieces to the copy of one keyspace |
 //! | `standby/deletions.rs` | deletes, undeletes and purges copies as the primary does |
+//! | `standby/erasures.rs` | confirms the primary's erasures |
 //! | `standby/operators.rs` | copies the operators |
 //! | `standby/report.rs` | compares the copies with the primary, and reports their readiness and lag |
 //! | `standby/claim.rs` | writes the fences to the ownership log |
@@ -45,6 +46,7 @@ use follower::POLL_INTERVAL;
 
 mod claim;
 mod deletions;
+mod erasures;
 mod follower;
 mod late_copies;
 mod lifting;

@@ -327,7 +327,11 @@ impl Editor<'_> {
     fn outer_key(&self, child: &Child, pick: fn(usize) -> usize) -> Result<Bytes, StoreError> {
         let page = self.page(child)?;
         let at = pick(page.entries.len());
-        if page.is_leaf() { Ok(page.entries.shared_key(at)) } else { self.outer_key(&page.children[at], pick) }
+        if page.is_leaf() {
+            Ok(page.entries.shared_key(at))
+        } else {
+            self.outer_key(&page.children[at], pick)
+        }
     }
 }
 

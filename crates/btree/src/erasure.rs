@@ -183,7 +183,13 @@ struct FileSearch {
 impl FileSearch {
     fn new(files: &Segments, segment: u64) -> Self {
         let bytes = read_around_damage(&files.path(segment));
-        Self { segment, is_found: bytes.is_err(), bytes: bytes.unwrap_or_default(), at: 0, owners: BTreeSet::new() }
+        Self {
+            segment,
+            is_found: bytes.is_err(),
+            bytes: bytes.unwrap_or_default(),
+            at: 0,
+            owners: BTreeSet::new(),
+        }
     }
 
     /// Parses some pages. Returns whether the search has ended.

@@ -152,7 +152,8 @@ impl Worker {
         let syncs = std::mem::take(&mut requests.syncs).into_iter().map(|(_, done)| done);
         let thorough = self.thorough.take().into_iter().flat_map(|thorough| thorough.callbacks);
         syncs.chain(requests.reclaims.drain(..)).chain(thorough).for_each(|done| done(Err(error())));
-        let erasures = self.erasure.take().map(|it| it.request).into_iter().chain(requests.erasures.drain(..));
+        let erasures =
+            self.erasure.take().map(|it| it.request).into_iter().chain(requests.erasures.drain(..));
         erasures.for_each(|request| (request.done)(Err(error().into())));
         self.shared.checkpointed.notify_all();
     }
@@ -208,8 +209,11 @@ impl Worker {
         if !requests.syncs.is_empty() {
             return SYNC_INTERVAL.saturating_sub(self.last_checkpoint.elapsed());
         }
-        let is_busy =
-            !requests.reclaims.is_empty() || self.thorough.is_some() || !requests.erasures.is_empty() || self.erasure.is_some() || self.space.level != Space::Enough;
+        let is_busy = !requests.reclaims.is_empty()
+            || self.thorough.is_some()
+            || !requests.erasures.is_empty()
+            || self.erasure.is_some()
+            || self.space.level != Space::Enough;
         drop(requests);
         // Set the idle flag before checking for changes. Then either this check sees a concurrent commit, or
         // that commit sees the flag and wakes the worker.

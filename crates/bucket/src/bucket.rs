@@ -270,6 +270,15 @@ impl Bucket {
         Ok(Some(whole.freeze()))
     }
 
+    /// Whether the service gives an object a version id, and so may keep deleted and replaced objects.
+    ///
+    /// # Errors
+    /// The object does not exist, or the service rejects the request.
+    pub async fn has_version(&self, name: &str) -> Result<bool, BucketError> {
+        let found = self.client.get(&self.path(name)).await;
+        Ok(found.map_err(|error| self.error(name, &error))?.meta.version.is_some())
+    }
+
     /// Starts a streaming download of an object.
     ///
     /// # Errors

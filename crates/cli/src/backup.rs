@@ -9,6 +9,7 @@ use super::Global;
 use inspect::InspectCommand;
 use place::{Access, Target};
 
+mod erase;
 mod export;
 mod inspect;
 mod keyspace;

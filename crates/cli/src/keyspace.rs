@@ -28,6 +28,7 @@ use self::setting_flags::{LIMIT, SettingFlags};
 use crate::Global;
 use crate::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
 use crate::connect::{Retry, Unanswered, ask};
+use crate::erase::{EraseArgs, erase};
 use crate::export::{self, ExportArgs};
 use crate::group::GroupDescription;
 use crate::health::Names;
@@ -136,6 +137,8 @@ pub(crate) enum KeyspaceCommand {
     Move(moves::MoveArgs),
     /// Recover a deleted keyspace during its grace period
     Undelete(deletion::UndeleteArgs),
+    /// Destroy a deleted keyspace and its shards for good, also in the continuous backup and at a standby, and print a receipt
+    Erase(EraseArgs),
 }
 
 #[derive(Serialize)]
@@ -274,6 +277,7 @@ async fn run_on_keyspace(command: KeyspaceCommand, global: &Global) -> anyhow::R
         KeyspaceCommand::Delete(args) => deletion::delete(args, global).await,
         KeyspaceCommand::Move(args) => moves::run(args, global).await,
         KeyspaceCommand::Undelete(args) => deletion::undelete(args, global).await,
+        KeyspaceCommand::Erase(args) => erase(GroupKind::Keyspace, args, global).await,
     }
 }
 

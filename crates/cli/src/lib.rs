@@ -38,6 +38,7 @@ mod client;
 mod console;
 mod debug;
 mod dev;
+mod erase;
 mod etcd;
 mod export;
 mod group;

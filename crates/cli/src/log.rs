@@ -24,6 +24,7 @@ use tonic::{Code, Request, Response, Status};
 use self::description::{describe, described, id_text};
 use super::Global;
 use super::connect::{Dialer, Retry, StreamEnd, ask, ask_any, follow};
+use super::erase::{EraseArgs, erase};
 use super::group::{GroupDescription, TypedId, typed_id};
 use super::health::Names;
 use super::keyspace::setting_flags::{LOG, SettingFlags, Values};
@@ -156,6 +157,8 @@ pub(crate) enum LogCommand {
         #[arg(long = "as", value_name = "NAME", value_parser = keyspace_name)]
         new_name: Option<String>,
     },
+    /// Destroy a deleted log for good, also in the continuous backup, and print a receipt
+    Erase(EraseArgs),
 }
 
 fn entry_id(text: &str) -> Result<EntryId, String> {
@@ -277,6 +280,7 @@ pub(crate) async fn run(command: LogCommand, global: &Global) -> anyhow::Result<
         LogCommand::Undelete { name, id, new_name } => {
             deletion::undelete_one(GroupKind::Log, name, id, new_name, global).await
         }
+        LogCommand::Erase(args) => erase(GroupKind::Log, args, global).await,
     }
 }
 

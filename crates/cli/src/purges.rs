@@ -42,7 +42,8 @@ impl From<StorePurges> for Row {
             State::Clean => "clean",
         };
         let StorePurges { name, pending, reason, .. } = purges;
-        let (pending, reason) = (pending.into_iter().map(Hex).collect(), Some(reason).filter(|it| !it.is_empty()));
+        let (pending, reason) =
+            (pending.into_iter().map(Hex).collect(), Some(reason).filter(|it| !it.is_empty()));
         Self { store: name, state, pending, reason }
     }
 }
@@ -50,7 +51,8 @@ impl From<StorePurges> for Row {
 /// Says which stores may still have the bytes of deleted groups. `stores` is `None` if they could not be asked.
 pub(crate) fn describe(stores: Option<&[StorePurges]>) -> String {
     let Some(stores) = stores else {
-        return "the stores' files may still hold the data; `pontoon store purges` shows what is pending".to_owned();
+        return "the stores' files may still hold the data; `pontoon store purges` shows what is pending"
+            .to_owned();
     };
     let left = || stores.iter().filter(|store| store.state() != State::Clean);
     if left().next().is_none() {
@@ -58,10 +60,15 @@ pub(crate) fn describe(stores: Option<&[StorePurges]>) -> String {
     }
     let working: Vec<_> = left().filter(|it| it.reason.is_empty()).map(|it| it.name.clone()).collect();
     let minutes = PURGE_TIME_MAX.as_secs() / 60;
-    let working = (!working.is_empty())
-        .then(|| format!("the data is still in the files of {}, and is removed within {minutes} minutes", listed(&working)));
+    let working = (!working.is_empty()).then(|| {
+        format!(
+            "the data is still in the files of {}, and is removed within {minutes} minutes",
+            listed(&working)
+        )
+    });
     let delayed = left().filter(|it| !it.reason.is_empty());
-    let delayed = delayed.map(|it| format!("the files of {} may still hold the data: {}", it.name, it.reason));
+    let delayed =
+        delayed.map(|it| format!("the files of {} may still hold the data: {}", it.name, it.reason));
     let advice = "`pontoon store purges` shows what is pending".to_owned();
     working.into_iter().chain(delayed).chain([advice]).collect::<Vec<_>>().join("\n")
 }
@@ -74,7 +81,8 @@ struct Purges {
 /// Prints what is pending on each store, and fails unless all are clean.
 pub(crate) async fn show(global: &Global) -> anyhow::Result<()> {
     let stores = list(global, &[]).await?;
-    let left: Vec<_> = stores.iter().filter(|it| it.state() != State::Clean).map(|it| it.name.clone()).collect();
+    let left: Vec<_> =
+        stores.iter().filter(|it| it.state() != State::Clean).map(|it| it.name.clone()).collect();
     global.output.print(&Purges { stores: stores.into_iter().map(Row::from).collect() }, |purges| {
         let cells = |row: &Row| {
             let groups = Some(row.pending.len()).filter(|count| *count > 0);

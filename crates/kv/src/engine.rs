@@ -218,7 +218,8 @@ impl Engine {
             for group in &meant {
                 self.dormant().remove(group);
                 let of_group = (*group, 0)..=(*group, u64::MAX);
-                let receptions: Vec<_> = self.receptions().range(of_group).map(|(_, it)| it.clone()).collect();
+                let receptions: Vec<_> =
+                    self.receptions().range(of_group).map(|(_, it)| it.clone()).collect();
                 receptions.iter().for_each(StagingFlag::stop);
                 let damage = self.damage();
                 if damage.of(*group).is_some() {

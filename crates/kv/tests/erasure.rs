@@ -28,13 +28,16 @@ fn with_value(engine: &Engine, group: GroupId, value: impl Into<Bytes>) -> Keysp
 
 /// Writes another group that is large enough to keep a file from being cleaned for its space.
 fn add_neighbour(engine: &Engine) {
-    let noise: Vec<_> = (0..100_000u64).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();
+    let noise: Vec<_> =
+        (0..100_000u64).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();
     drop(with_value(engine, GroupId(1), noise));
 }
 
 fn has_secret(dir: &Path) -> bool {
     let mut files = std::fs::read_dir(dir.join("segments")).unwrap();
-    files.any(|file| std::fs::read(file.unwrap().path()).is_ok_and(|it| it.windows(SECRET.len()).any(|it| it == SECRET)))
+    files.any(|file| {
+        std::fs::read(file.unwrap().path()).is_ok_and(|it| it.windows(SECRET.len()).any(|it| it == SECRET))
+    })
 }
 
 async fn erase(engine: &Engine, group: GroupId) {

@@ -50,7 +50,8 @@ fn place_in_note(group: GroupId) -> std::ops::Range<usize> {
 }
 
 fn is_erased(log: &LogStore, group: GroupId, replica: ReplicaId) -> bool {
-    log.note(&note_key(group)).is_some_and(|it| it.get(place_in_note(group)) == Some(&replica.number.to_le_bytes()))
+    log.note(&note_key(group))
+        .is_some_and(|it| it.get(place_in_note(group)) == Some(&replica.number.to_le_bytes()))
 }
 
 /// Durably records that these replicas are in no file. Blocks.
@@ -72,7 +73,8 @@ fn note_erased(log: &LogStore, replicas: &[(GroupId, ReplicaId)]) -> Result<(), 
 #[must_use]
 pub fn pending(log: &LogStore, registry: &Registry) -> Vec<GroupId> {
     let known = log.known_replicas().into_iter();
-    let pending = known.filter(|(group, replica)| registry.is_deleted(*group) && !is_erased(log, *group, *replica));
+    let pending =
+        known.filter(|(group, replica)| registry.is_deleted(*group) && !is_erased(log, *group, *replica));
     pending.map(|(group, _)| group).collect()
 }
 
@@ -153,7 +155,9 @@ async fn erase_log(log: &LogStore, urgent_at: Instant) -> Result<(), HostError> 
         match log.erasure() {
             ErasureStatus::Running => {}
             ErasureStatus::Done => return Ok(()),
-            ErasureStatus::Stopped => return Err("the log's disk is low on space, or cannot be written".into()),
+            ErasureStatus::Stopped => {
+                return Err("the log's disk is low on space, or cannot be written".into());
+            }
         }
     }
 }

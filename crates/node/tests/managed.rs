@@ -154,10 +154,13 @@ async fn a_deleted_group_leaves_the_files_of_the_log() {
     let setup = Setup::new(1);
     let has_secret = || {
         let files = std::fs::read_dir(setup.dir(1).join("log")).unwrap().map(|file| file.unwrap().path());
-        files.filter_map(|file| std::fs::read(file).ok()).any(|it| String::from_utf8_lossy(&it).contains(SECRET))
+        files
+            .filter_map(|file| std::fs::read(file).ok())
+            .any(|it| String::from_utf8_lossy(&it).contains(SECRET))
     };
     let store = found(&setup, &[1]).await.remove(0);
-    let (deleted, kept) = (store.create_group("a", 1).await.unwrap(), store.create_group("b", 1).await.unwrap());
+    let (deleted, kept) =
+        (store.create_group("a", 1).await.unwrap(), store.create_group("b", 1).await.unwrap());
     deleted.propose(SECRET).await.unwrap();
     kept.propose("kept").await.unwrap();
     assert!(has_secret());

@@ -1,9 +1,10 @@
-//! The registry's records of upgrades and maintenance, and the commands that change them. `version.rs`, `permits.rs` and
-//! `backup_keys.rs` have the rules.
+//! The registry's records of upgrades and maintenance, and the commands that change them. `version.rs`, `permits.rs`,
+//! `backup_keys.rs` and `erasures.rs` have the rules.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pontoon_proto::v1::ErasurePlace;
 use prost::Message as _;
 
 use super::recovery_records::OnlineRecovery;
@@ -33,6 +34,48 @@ pub(super) struct Control {
     /// The keys of the continuous backup.
     #[prost(message, optional, tag = "250")]
     pub(super) backup_keys: Option<BackupKeys>,
+    /// The erasures, by the id of their keyspace or log.
+    #[prost(btree_map = "uint64, message", tag = "251")]
+    pub(super) erasures: BTreeMap<u64, Erasure>,
+}
+
+/// A request to erase a keyspace with its shards, or a log.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Erasure {
+    /// The id of the keyspace or log.
+    #[prost(uint64, tag = "1")]
+    pub group: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// Whether it is a log.
+    #[prost(bool, tag = "3")]
+    pub is_log: bool,
+    /// The names of its shards, by id.
+    #[prost(btree_map = "uint64, string", tag = "4")]
+    pub shards: BTreeMap<u64, String>,
+    /// Whether the registry or the backup still knew that the id had this name.
+    #[prost(bool, tag = "5")]
+    pub is_identified: bool,
+    /// The time of the first request, in milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub requested_ms: u64,
+    /// The time of the latest request. It grows with every request, and so identifies it.
+    #[prost(uint64, tag = "7")]
+    pub repeated_ms: u64,
+    /// The state of the continuous backup and the standby; empty if the cluster has no backup.
+    #[prost(message, repeated, tag = "8")]
+    pub backup: Vec<ErasurePlace>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct ErasureReport {
+    #[prost(uint64, tag = "1")]
+    pub(super) group: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) repeated_ms: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) backup: Vec<ErasurePlace>,
 }
 
 /// The ids of the keys of the continuous backup.
@@ -103,12 +146,12 @@ pub struct Permit {
     pub start: u64,
 }
 
-/// A command that changes the cluster version, the maintenance permits or the backup's key. Each is safe to retry.
+/// A command that changes the cluster version, the maintenance permits, the backup's key or an erasure. Each is safe to retry.
 #[doc(hidden)]
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ControlCommand {
     /// The tags continue those of [`MetaCommand`](super::MetaCommand), which shares the log.
-    #[prost(oneof = "Step", tags = "100, 101, 102, 250")]
+    #[prost(oneof = "Step", tags = "100, 101, 102, 250, 251, 252")]
     pub(super) step: Option<Step>,
 }
 
@@ -124,6 +167,10 @@ pub(super) enum Step {
     Release(u64),
     #[prost(message, tag = "250")]
     ChangeBackupKey(BackupKeyChange),
+    #[prost(message, tag = "251")]
+    Erase(Erasure),
+    #[prost(message, tag = "252")]
+    ReportErasure(ErasureReport),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -12,6 +12,7 @@ mod control;
 mod copysets;
 mod credential_changes;
 mod credentials;
+mod erasures;
 mod former_names;
 mod group_record;
 mod groups;
@@ -80,7 +81,8 @@ pub mod internal {
     pub use super::access::{AccessChanges, PendingChange, Unreported};
     pub use super::access_changes::AccessCommand;
     pub use super::batch::Batch;
-    pub use super::control::{BackupKeys, Build, Versions};
+    pub use super::control::{BackupKeys, Build, Erasure, Versions};
+    pub use super::erasures::is_settled;
     pub use super::former_names::SERVICE_NAMES;
     pub use super::name_floors::{NameFloor, NamePosition, RecordPositions};
     pub use super::online_recovery::RecoveryCommand;

@@ -154,6 +154,8 @@ impl Registry {
             Step::Grant(grant) => self.grant(grant),
             Step::Release(id) => self.release(id),
             Step::ChangeBackupKey(change) => self.change_backup_key(change),
+            Step::Erase(erasure) => self.erase(erasure),
+            Step::ReportErasure(report) => self.report_erasure(report),
         })
     }
 

@@ -466,7 +466,8 @@ impl State {
     /// Returns whether a segment file that an erasure has outdated may still be in use.
     pub(crate) fn has_outdated_files(&self) -> bool {
         let live = self.segments.values().map(|live| &live.segment);
-        self.is_making_spare || live.chain(&self.spares).chain(&self.retired).any(|it| self.erasure.outdates(it))
+        self.is_making_spare
+            || live.chain(&self.spares).chain(&self.retired).any(|it| self.erasure.outdates(it))
     }
 
     /// Returns the bytes of active groups' entries in the oldest journal segment, which holds the write

@@ -18,7 +18,8 @@ const ENTRIES: u64 = 150;
 fn fill_and_destroy(store: &LogStore) {
     put(store, vec![create(1), create(2)]).unwrap();
     for index in 1..=ENTRIES {
-        let secret = Entry { payload: Payload::Command(Bytes::from(SECRET.repeat(40))), ..entry(1, index, 1, 0) };
+        let secret =
+            Entry { payload: Payload::Command(Bytes::from(SECRET.repeat(40))), ..entry(1, index, 1, 0) };
         let secrets = GroupWrite { entries: vec![secret], ..append(1, index, 0, 1, 0) };
         put(store, vec![secrets, append(2, index, 1, 1, 100)]).unwrap();
     }
@@ -111,7 +112,8 @@ fn segments_that_are_kept_for_a_follower_go_once_the_erasure_is_urgent() {
     options.kept_segments_max = 100;
     let (store, _) = open_memory(&disk, options).unwrap();
     let secret = Entry { payload: Payload::Command(SECRET.into()), ..entry(1, 1, 1, 0) };
-    put(&store, vec![create(1), create(2), GroupWrite { entries: vec![secret], ..append(1, 1, 0, 1, 0) }]).unwrap();
+    put(&store, vec![create(1), create(2), GroupWrite { entries: vec![secret], ..append(1, 1, 0, 1, 0) }])
+        .unwrap();
     (1..=600).for_each(|index| put(&store, vec![append(2, index, 1, 1, 100)]).unwrap());
     put(&store, vec![GroupWrite { destroy: true, ..write(1) }]).unwrap();
     assert_eq!(store.stats().checkpoints, 0);

@@ -2659,6 +2659,9 @@ pub struct FollowingBackup {
     /// The store uploads nothing, because it lacks the backup's current encryption key. `trouble` has the details.
     #[prost(bool, tag = "250")]
     pub key_refused: bool,
+    /// The id of the key with which the store uploads; empty if it has none, or uploads nothing.
+    #[prost(string, tag = "251")]
+    pub key: ::prost::alloc::string::String,
 }
 /// A standby's check of its own copies. A planned promotion fences no keyspace that fails it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6339,6 +6342,486 @@ pub mod credentials_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "pontoon.v1.Credentials";
     impl<T> tonic::server::NamedService for CredentialsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseRequest {
+    /// The name that the keyspace or log had when it was deleted.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its id.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// Whether it is a log.
+    #[prost(bool, tag = "3")]
+    pub is_log: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetReceiptRequest {
+    /// The id that was passed to `Erase`.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+/// The places that may have an erased group's data, and the state of each.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ErasureReceipt {
+    /// The cluster's id.
+    #[prost(fixed64, tag = "1")]
+    pub cluster: u64,
+    /// The name of the keyspace or log.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Its id.
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+    /// Whether it is a log.
+    #[prost(bool, tag = "4")]
+    pub is_log: bool,
+    /// The names of the shards that are erased with it, by id.
+    #[prost(btree_map = "uint64, string", tag = "5")]
+    pub shards: ::prost::alloc::collections::BTreeMap<
+        u64,
+        ::prost::alloc::string::String,
+    >,
+    /// Whether the registry or the backup still knew that the id had this name.
+    #[prost(bool, tag = "6")]
+    pub is_identified: bool,
+    /// The time of the first request, in milliseconds since 1970.
+    #[prost(uint64, tag = "7")]
+    pub requested_ms: u64,
+    /// The time of this receipt.
+    #[prost(uint64, tag = "8")]
+    pub checked_ms: u64,
+    /// Whether nothing within the cluster's reach remains: no place is PENDING or REMAINS.
+    #[prost(bool, tag = "9")]
+    pub complete: bool,
+    /// The places, ordered by kind.
+    #[prost(message, repeated, tag = "10")]
+    pub places: ::prost::alloc::vec::Vec<ErasurePlace>,
+}
+/// One place in a receipt.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasurePlace {
+    /// The kind of place.
+    #[prost(enumeration = "erasure_place::Kind", tag = "1")]
+    pub kind: i32,
+    /// The store's name or the backup's location; empty if the kind says it all.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Its state.
+    #[prost(enumeration = "erasure_place::State", tag = "3")]
+    pub state: i32,
+    /// What the place has, and what removes it, for people.
+    #[prost(string, tag = "4")]
+    pub detail: ::prost::alloc::string::String,
+    /// The time by which the cluster expects to have removed it, in milliseconds since 1970.
+    #[prost(uint64, optional, tag = "5")]
+    pub until_ms: ::core::option::Option<u64>,
+}
+/// Nested message and enum types in `ErasurePlace`.
+pub mod erasure_place {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        /// A kind of a later release.
+        Unknown = 0,
+        /// The files of a store.
+        Store = 1,
+        /// The data keys in one of the cluster's continuous backups.
+        Backup = 2,
+        /// Objects of a continuous backup that no data key seals: those of the previous format, or of an unencrypted backup.
+        UnsealedBackup = 3,
+        /// The stores of a standby.
+        Standby = 4,
+        /// The older versions of deleted objects, in a versioned or locked bucket.
+        ObjectVersions = 5,
+        /// A backup of another cluster, or a one-off backup, beside the cluster's own.
+        OtherBackup = 6,
+        /// The disk of a store that was removed from the cluster.
+        RemovedStore = 7,
+        /// One-off backups and other copies, of which the cluster keeps no list.
+        Copies = 8,
+        /// The definitions in the backup.
+        Catalogues = 9,
+        /// The audit records.
+        AuditLog = 10,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unknown => "KIND_UNKNOWN",
+                Self::Store => "KIND_STORE",
+                Self::Backup => "KIND_BACKUP",
+                Self::UnsealedBackup => "KIND_UNSEALED_BACKUP",
+                Self::Standby => "KIND_STANDBY",
+                Self::ObjectVersions => "KIND_OBJECT_VERSIONS",
+                Self::OtherBackup => "KIND_OTHER_BACKUP",
+                Self::RemovedStore => "KIND_REMOVED_STORE",
+                Self::Copies => "KIND_COPIES",
+                Self::Catalogues => "KIND_CATALOGUES",
+                Self::AuditLog => "KIND_AUDIT_LOG",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNKNOWN" => Some(Self::Unknown),
+                "KIND_STORE" => Some(Self::Store),
+                "KIND_BACKUP" => Some(Self::Backup),
+                "KIND_UNSEALED_BACKUP" => Some(Self::UnsealedBackup),
+                "KIND_STANDBY" => Some(Self::Standby),
+                "KIND_OBJECT_VERSIONS" => Some(Self::ObjectVersions),
+                "KIND_OTHER_BACKUP" => Some(Self::OtherBackup),
+                "KIND_REMOVED_STORE" => Some(Self::RemovedStore),
+                "KIND_COPIES" => Some(Self::Copies),
+                "KIND_CATALOGUES" => Some(Self::Catalogues),
+                "KIND_AUDIT_LOG" => Some(Self::AuditLog),
+                _ => None,
+            }
+        }
+    }
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// The cluster is working on it.
+        Pending = 0,
+        /// The place has confirmed that the keys and values are gone, or cannot be decrypted.
+        Erased = 1,
+        /// The data remains until `until_ms`, or until somebody does what `detail` says.
+        Remains = 2,
+        /// The place may have the data, and the cluster can neither check nor change that.
+        OutOfReach = 3,
+        /// The place keeps names and settings, but no keys or values.
+        Metadata = 4,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Pending => "STATE_PENDING",
+                Self::Erased => "STATE_ERASED",
+                Self::Remains => "STATE_REMAINS",
+                Self::OutOfReach => "STATE_OUT_OF_REACH",
+                Self::Metadata => "STATE_METADATA",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_PENDING" => Some(Self::Pending),
+                "STATE_ERASED" => Some(Self::Erased),
+                "STATE_REMAINS" => Some(Self::Remains),
+                "STATE_OUT_OF_REACH" => Some(Self::OutOfReach),
+                "STATE_METADATA" => Some(Self::Metadata),
+                _ => None,
+            }
+        }
+    }
+}
+/// Generated client implementations.
+pub mod erasures_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Served wherever `Admin` is. Since 0.5.0.
+    #[derive(Debug, Clone)]
+    pub struct ErasuresClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ErasuresClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ErasuresClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ErasuresClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ErasuresClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Deletes a deleted keyspace with its shards, or a deleted log, permanently, and makes the cluster destroy its data keys. That
+        /// continues after the call. Repeating the call makes the cluster check the backup again. FAILED_PRECONDITION if the group is
+        /// not deleted, if the name and the id do not match, or before the cluster version 0.5.
+        pub async fn erase(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EraseRequest>,
+        ) -> std::result::Result<tonic::Response<super::ErasureReceipt>, tonic::Status> {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Erasures/Erase").await
+        }
+        /// Reports how far an erasure has come. NOT_FOUND unless it is unfinished, or among the last 256.
+        pub async fn get_receipt(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetReceiptRequest>,
+        ) -> std::result::Result<tonic::Response<super::ErasureReceipt>, tonic::Status> {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Erasures/GetReceipt").await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod erasures_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ErasuresServer.
+    #[async_trait]
+    pub trait Erasures: std::marker::Send + std::marker::Sync + 'static {
+        /// Deletes a deleted keyspace with its shards, or a deleted log, permanently, and makes the cluster destroy its data keys. That
+        /// continues after the call. Repeating the call makes the cluster check the backup again. FAILED_PRECONDITION if the group is
+        /// not deleted, if the name and the id do not match, or before the cluster version 0.5.
+        async fn erase(
+            &self,
+            request: tonic::Request<super::EraseRequest>,
+        ) -> std::result::Result<tonic::Response<super::ErasureReceipt>, tonic::Status>;
+        /// Reports how far an erasure has come. NOT_FOUND unless it is unfinished, or among the last 256.
+        async fn get_receipt(
+            &self,
+            request: tonic::Request<super::GetReceiptRequest>,
+        ) -> std::result::Result<tonic::Response<super::ErasureReceipt>, tonic::Status>;
+    }
+    /// Served wherever `Admin` is. Since 0.5.0.
+    #[derive(Debug)]
+    pub struct ErasuresServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ErasuresServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ErasuresServer<T>
+    where
+        T: Erasures,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/pontoon.v1.Erasures/Erase" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Erasures>::erase(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Erasures/GetReceipt" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Erasures>::get_receipt(&inner, request).await
+                    })
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ErasuresServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "pontoon.v1.Erasures";
+    impl<T> tonic::server::NamedService for ErasuresServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -15,6 +15,7 @@ use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_proto::v1::{BackupCoverage, HealthResponse, UploadMark};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::erasure::CurrentHistory;
 use crate::format::fence::Ownership;
 use crate::format::{self, history};
 use crate::now_ms;
@@ -28,6 +29,7 @@ use uploader::Uploader;
 
 mod catalogues;
 mod coverage;
+mod erasures;
 mod fencing;
 mod gate;
 mod keys;
@@ -126,6 +128,7 @@ impl Archivist {
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
             self.count_upload(work);
             work.details(HistoryCheck(sender.clone()));
+            work.details(CurrentHistory(bucket.clone()));
             // Stores may reach the bucket by different URLs.
             let name = bucket.place().to_string().rsplit('/').next().map(str::to_owned).unwrap_or_default();
             let coverage = Coverage::new(&self.node, fingerprint(&[name.as_bytes()]), lost_ms);
@@ -134,6 +137,7 @@ impl Archivist {
             pontoon_platform::select! {
                 () = Uploader::new(self, bucket.clone(), work, shared.clone(), coverage, interval).run() => {}
                 () = self.maintain_catalogues(&bucket, work, &shared.0, &shared.1) => {}
+                () = self.finish_erasures(&bucket) => {}
                 () = self.obey_fences(&bucket, ownership, work, peers) => {}
                 () = self.until_key_changes(&bucket, registry, key_ids) => tracing::info!("the backup's key has changed"),
                 () = self.until_emptied(&bucket, &mut checks, &mut callers) => {
@@ -145,6 +149,7 @@ impl Archivist {
                 }
             }
             lost_ms = now_ms();
+            work.remove_details::<CurrentHistory>();
             work.remove_details::<BackupCoverage>();
             work.remove_details::<RestorableTime>();
             drop(callers);

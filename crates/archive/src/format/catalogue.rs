@@ -7,7 +7,7 @@
 
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
-use pontoon_node::meta::internal::Tenants;
+use pontoon_node::meta::internal::{Erasure, Tenants};
 use pontoon_node::meta::{self, GroupRecord, Operators, Registry, Retirement};
 use pontoon_proto::v1::{KeyspaceCertificate, KeyspaceLimits, KeyspaceSettings, NewKeyspace};
 use prost::Message;
@@ -164,6 +164,9 @@ pub(crate) struct Extras {
     /// Whether a standby's fence stops logs too.
     #[prost(bool, tag = "260")]
     pub(crate) fences_logs: bool,
+    /// The ids of the groups in the registry's erasures. A standby confirms each.
+    #[prost(uint64, repeated, tag = "261")]
+    pub(crate) erased: Vec<u64>,
 }
 
 /// A soft-deleted keyspace.
@@ -190,6 +193,7 @@ impl Extras {
             fences_incoming: registry.version() >= meta::ClusterVersion::V0_4,
             lineages: Vec::new(),
             fences_logs: registry.version() >= meta::ClusterVersion::V0_5,
+            erased: registry.erasures().values().flat_map(Erasure::groups).collect(),
         }
     }
 }

@@ -178,9 +178,19 @@ pub(crate) async fn newest_key(
     registry: &Registry,
     own: u64,
 ) -> Result<Option<String>, BucketError> {
+    let (histories, _) = partition(bucket, cluster, registry, own).await?;
+    Ok(histories.into_iter().rev().find_map(|history| history.key))
+}
+
+/// Lists this cluster's histories, and all others. `own` is the random id of this store's data directory.
+pub(crate) async fn partition(
+    bucket: &Bucket,
+    cluster: u64,
+    registry: &Registry,
+    own: u64,
+) -> Result<(Vec<History>, Vec<History>), BucketError> {
     let (lineages, cluster) = (known(registry, own), format!("{cluster:016x}"));
-    let newest_first = histories(bucket).await?.into_iter().rev();
-    Ok(newest_first.filter(|history| history.belongs_to(&cluster, &lineages)).find_map(|history| history.key))
+    Ok(histories(bucket).await?.into_iter().partition(|history| history.belongs_to(&cluster, &lineages)))
 }
 
 /// Returns the name of the history that the running cluster with this id and registry writes to, if it has begun one.

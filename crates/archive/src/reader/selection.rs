@@ -17,6 +17,7 @@ use super::restore_point::gap_message;
 use crate::compat::manifest::{FileEntry, Manifest};
 use crate::error::unusable;
 use crate::format::envelope::Owner;
+use crate::format::keys;
 use crate::snapshot::{Scratch, Source};
 use crate::{
     AssemblyError, Catalogue, Download, History, PlanError, RestorePoint, SavedGroup, Until, assemble,
@@ -328,8 +329,17 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
     let is_shard =
         |group: &SavedGroup| parent.as_ref().is_some_and(|it| is_saved_shard(&group.definition(), it));
     groups.retain(|group| query.selects(group) || is_shard(group));
+    let (erased, mut warnings) = (keys::erased(&bucket).await?, Vec::new());
+    for group in groups.extract_if(.., |group| erased.contains(&group.id)) {
+        if query.keyspace == Some(&group.name) {
+            return Err(unusable(
+                root.place(),
+                &format!("{} was erased, and cannot be restored", group.name),
+            ));
+        }
+        warnings.push(format!("{} was erased, and is left out", group.name));
+    }
     apply_latest_access(&bucket, &mut groups, later).await?;
-    let mut warnings = Vec::new();
     if history.is_one_off() && matches!(query.until, Until::Time(_)) {
         warnings.push(single_point_warning(&format_time(oldest_ms)));
     }

@@ -22,7 +22,7 @@ use super::pace::Pace;
 use super::promotion::Promoter;
 use super::state::{ARRIVAL_TIMEOUT, Cluster, Followed, Pending, Primary};
 use super::tail::Tail;
-use super::{deletions, loading, operators, report, successor};
+use super::{deletions, erasures, loading, operators, report, successor};
 use crate::format::catalogue::{Catalogue, SavedGroup};
 use crate::format::heartbeat::{Heartbeat, HeartbeatReader};
 use crate::format::piece::Kind;
@@ -72,6 +72,7 @@ pub(super) async fn run(cluster: &Cluster<'_>, work: &Work) {
         UnboundedReceiverStream::new(receiver).for_each_concurrent(JOBS_MAX, |group| follower.update(group));
     pontoon_platform::select! {
         () = jobs => {}
+        () = erasures::confirm(cluster, &follower.primary) => {}
         () = successor::watch(cluster, &follower.primary) => {}
         () = follower.poll_until_promoted(&sender, work) => {}
     }

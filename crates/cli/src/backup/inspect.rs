@@ -4,6 +4,7 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use pontoon_archive::{BackupListing, ListedGroup, ListedRange, list_backup, rekey_backup, verify_backup};
 
+use super::erase::{self, EraseArgs};
 use super::export::{self, ExportArgs};
 use super::place::{Access, Target};
 use crate::Global;
@@ -26,6 +27,8 @@ pub(crate) enum InspectCommand {
     },
     /// Copy one tenant into a backup of its own, under a key that opens nothing else
     Export(Box<ExportArgs>),
+    /// Destroy one tenant in a one-off backup, or in the history of a cluster that no longer runs
+    Erase(Box<EraseArgs>),
 }
 
 /// Arguments of `backup list` and `backup verify`.
@@ -48,6 +51,7 @@ pub(super) async fn run(command: InspectCommand, access: Access, global: &Global
         InspectCommand::List(args) => (args, false),
         InspectCommand::Verify(args) => (args, true),
         InspectCommand::Export(args) => return export::run(*args, access, global).await,
+        InspectCommand::Erase(args) => return erase::run(*args, access, global).await,
         InspectCommand::Rekey { args, dry_run } => {
             let from = args.access.or(access).open(args.from)?;
             return global.output.print(

@@ -1,5 +1,6 @@
 //! The latest time to which the continuous backup can restore the whole cluster, and the lag of a standby.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,6 +17,8 @@ pub(super) struct BackupStatus {
     behind_ms: Option<u64>,
     /// The stores that lead groups and do not upload them.
     stores_without_backup: Vec<String>,
+    /// The ids of the keys with which the stores upload. There are several only during a rotation.
+    keys: BTreeSet<String>,
 }
 
 impl BackupStatus {
@@ -28,10 +31,12 @@ impl BackupStatus {
         let restorable_ms = health.restorable_ms.filter(|_| stores_without_backup.is_empty());
         let now_ms = health.reports.iter().find(|it| it.store == health.store).map_or(0, |it| it.clock_ms);
         let time = |ms| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
+        let backups = health.reports.iter().flat_map(|report| &report.backups);
         Some(Self {
             restorable_time: restorable_ms.map(time),
             behind_ms: restorable_ms.map(|ms| now_ms.saturating_sub(ms)),
             stores_without_backup,
+            keys: backups.map(|backup| backup.key.clone()).filter(|key| !key.is_empty()).collect(),
         })
     }
 }
@@ -46,7 +51,8 @@ impl fmt::Display for BackupStatus {
                 "backup: the restorable time is unknown until every keyspace and log has a confirmed upload",
             ),
             _ => write!(f, "backup: incomplete, no --backup-to on {}", self.stores_without_backup.join(", ")),
-        }
+        }?;
+        self.keys.iter().try_for_each(|key| write!(f, "; key {key}"))
     }
 }
 

@@ -21,7 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Removes deleted groups from the log and the engine, until the registry stops.
 pub(crate) async fn erase_deleted(node: Node, engine: Engine, registry: watch::Receiver<Arc<Registry>>) {
     let engine = &engine;
-    purge::run(node, registry, |groups, urgent_at| async move { Ok(engine.erase(groups, urgent_at).await?) }).await;
+    purge::run(node, registry, |groups, urgent_at| async move { Ok(engine.erase(groups, urgent_at).await?) })
+        .await;
 }
 
 /// Deletes the log that an earlier store has left in `dir` as soon as the cluster has purged any group, because that log may
@@ -39,11 +40,20 @@ pub(crate) async fn delete_lost_log(dir: PathBuf, mut registry: watch::Receiver<
 /// Returns which of `groups` may be in the files of the store in `dir`, or with no `groups`, which deleted ones. The result
 /// has no name.
 #[must_use]
-pub fn local_purges(node: &Node, engine: &Engine, dir: &Path, registry: &Registry, groups: &[u64]) -> StorePurges {
+pub fn local_purges(
+    node: &Node,
+    engine: &Engine,
+    dir: &Path,
+    registry: &Registry,
+    groups: &[u64],
+) -> StorePurges {
     let pending = purge::pending(node.log(), registry);
     // Nothing tells which groups a quarantine holds.
-    let has_quarantine = purge::deletions(registry) > 0 && (engine.has_quarantined_files() || lost_log::is_quarantined(dir));
-    let may_hold = |group: GroupId| has_quarantine || !registry.is_deleted(group) || pending.binary_search(&group).is_ok();
+    let has_quarantine =
+        purge::deletions(registry) > 0 && (engine.has_quarantined_files() || lost_log::is_quarantined(dir));
+    let may_hold = |group: GroupId| {
+        has_quarantine || !registry.is_deleted(group) || pending.binary_search(&group).is_ok()
+    };
     let pending: Vec<_> = match groups {
         [] => pending.iter().map(|group| group.0).collect(),
         groups => groups.iter().copied().filter(|group| may_hold(GroupId(*group))).collect(),

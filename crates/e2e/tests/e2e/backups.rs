@@ -8,6 +8,7 @@ mod continuous;
 mod cost;
 mod definitions;
 mod disaster;
+mod erasure;
 mod etcd_migration;
 mod fences;
 mod formats;

@@ -95,6 +95,9 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.DisasterRecovery/ExpectRestore", OperatorWithQuorum, No),
     ("/pontoon.v1.DisasterRecovery/ListRevocations", Viewer, No),
     ("/pontoon.v1.DisasterRecovery/Promote", OperatorWithQuorum, No),
+    // An erasure also destroys the backups, which no operator's mistake may do.
+    ("/pontoon.v1.Erasures/Erase", Admin, No),
+    ("/pontoon.v1.Erasures/GetReceipt", Viewer, No),
     ("/pontoon.v1.Keyspaces/Changes", OperatorWithQuorum, No),
     ("/pontoon.v1.Keyspaces/CreateKeyspace", OperatorWithQuorum, No),
     ("/pontoon.v1.Keyspaces/CreateMany", OperatorWithQuorum, No),

@@ -55,7 +55,10 @@ impl Engine {
     }
 
     /// Waits until `groups` have no slot. Returns a snapshot of that time, and its slots.
-    async fn until_cleared(&self, groups: BTreeSet<GroupId>) -> Result<(Snapshot, BTreeSet<u64>), ErasureError> {
+    async fn until_cleared(
+        &self,
+        groups: BTreeSet<GroupId>,
+    ) -> Result<(Snapshot, BTreeSet<u64>), ErasureError> {
         for _ in 0..CLEARED_POLLS_MAX {
             let (engine, groups) = (self.clone(), groups.clone());
             if let Some(cleared) = blocking(move || engine.if_cleared(&groups)).await? {
@@ -66,7 +69,10 @@ impl Engine {
         Err(ErasureError::HasRecords)
     }
 
-    fn if_cleared(&self, groups: &BTreeSet<GroupId>) -> Result<Option<(Snapshot, BTreeSet<u64>)>, ErasureError> {
+    fn if_cleared(
+        &self,
+        groups: &BTreeSet<GroupId>,
+    ) -> Result<Option<(Snapshot, BTreeSet<u64>)>, ErasureError> {
         let snapshot = self.tables().snapshot();
         if !snapshot.holes(Table::Meta, &layout::all_keys()).is_empty() {
             return Err(ErasureError::Damaged);
@@ -74,7 +80,8 @@ impl Engine {
         let slots = layout::slots(&snapshot)?;
         // A repair does not record the group of a slot that it deletes.
         let remains = |meta: &SlotMeta| {
-            groups.contains(&meta.group) || (meta.state == SlotState::Dead && meta.group == GroupId::default())
+            groups.contains(&meta.group)
+                || (meta.state == SlotState::Dead && meta.group == GroupId::default())
         };
         let is_cleared = !slots.iter().any(|(_, meta)| remains(meta));
         Ok(is_cleared.then(|| (snapshot, slots.into_iter().map(|(slot, _)| slot).collect())))

@@ -42,7 +42,9 @@ impl StagingFlag {
 
     fn check(&self) -> io::Result<()> {
         if self.0.is_cancelled.load(Ordering::Acquire) {
-            return Err(io::Error::other("a newer snapshot has replaced this one, or the replica is destroyed"));
+            return Err(io::Error::other(
+                "a newer snapshot has replaced this one, or the replica is destroyed",
+            ));
         }
         Ok(())
     }

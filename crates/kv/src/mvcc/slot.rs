@@ -167,7 +167,8 @@ fn key(prefix: u8, slot: u64) -> [u8; 9] {
 
 /// Whether `key` has the form of a key of the table `meta`.
 pub(crate) fn is_meta_table_key(key: &[u8]) -> bool {
-    key == NEXT_SLOT_KEY || (key.len() == 9 && [META_PREFIX, CURSOR_PREFIX, GROUP_PREFIX, ASIDE_PREFIX].contains(&key[0]))
+    key == NEXT_SLOT_KEY
+        || (key.len() == 9 && [META_PREFIX, CURSOR_PREFIX, GROUP_PREFIX, ASIDE_PREFIX].contains(&key[0]))
 }
 
 /// Reads the record at [`NEXT_SLOT_KEY`]; 0 if there is none, or if it is lost.

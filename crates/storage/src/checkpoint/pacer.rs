@@ -94,5 +94,8 @@ fn has_room(shared: &Shared, state: &State) -> bool {
         1 => state.newest_segment().last_batch_at() < options.segment_bytes / 2,
         _ => false,
     };
-    is_early && !state.damage.has_parts() && !state.erasure.is_urgent() && shared.worst_space() == Space::Enough
+    is_early
+        && !state.damage.has_parts()
+        && !state.erasure.is_urgent()
+        && shared.worst_space() == Space::Enough
 }

@@ -167,9 +167,7 @@ fn make_one(shared: &Shared, job: &Job) {
                 segment::reuse(&old, shared.journal, id)
             }
             // The scrub skips freed segments, so one may have been truncated or deleted unnoticed.
-            Some(old) => {
-                segment::remove(&*shared.disk, &old).and_then(|()| make_new(shared, job, id))
-            }
+            Some(old) => segment::remove(&*shared.disk, &old).and_then(|()| make_new(shared, job, id)),
             None => make_new(shared, job, id),
         }
     })();

@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::http::{Request, Response};
 
+/// While the root has a file of this name, objects have version ids. No older version is kept.
+const VERSIONED: &str = "versioned";
 const OK: &str = "200 OK";
 /// The most entries in one page of a listing, as in S3.
 const PAGE_ENTRIES: usize = 1000;
@@ -56,7 +58,14 @@ impl Buckets {
             (|| self.uploads.lock().expect("no panic"), headers.contains_key("if-none-match"));
         Ok(match (&method[..], number("uploadId")) {
             ("GET", None) if query.contains_key("list-type") => Response::new(OK, list(&bucket, &query)?),
-            ("GET" | "HEAD", None) => get(&file, headers.get("range"))?,
+            ("GET" | "HEAD", None) => {
+                let response = get(&file, headers.get("range"))?;
+                if self.root.join(VERSIONED).exists() {
+                    response.with("x-amz-version-id", "1")
+                } else {
+                    response
+                }
+            }
             ("PUT", None) => Response::new(OK, "").with("ETag", &self.put(&file, &body, is_new)?),
             ("POST", None) if query.contains_key("delete") => Response::new(OK, delete(&bucket, &body)),
             ("POST", None) if query.contains_key("uploads") => {

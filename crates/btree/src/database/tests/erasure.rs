@@ -61,8 +61,10 @@ fn pages_with_secret(image: &Image) -> Vec<u8> {
     for (_, file) in image.iter().filter(|(path, _)| path.extension().is_some_and(|it| it == "seg")) {
         let (file, mut at) = (bytes::Bytes::from(file.clone()), 0);
         while at < file.len() {
-            let (page, end) = parse(&file, at + label::table_in(&file[at..]).map_or(0, |_| LABEL_BYTES)).unwrap();
-            let mut parts = (0..page.entries.len()).flat_map(|at| [page.entries.key(at), page.entries.value(at)]);
+            let (page, end) =
+                parse(&file, at + label::table_in(&file[at..]).map_or(0, |_| LABEL_BYTES)).unwrap();
+            let mut parts =
+                (0..page.entries.len()).flat_map(|at| [page.entries.key(at), page.entries.value(at)]);
             if parts.any(|part| part.windows(SECRET.len()).any(|window| window == SECRET)) {
                 heights.push(page.height);
             }
@@ -79,7 +81,11 @@ fn assert_erased(disk: &Disk, db: &Database, model: &Model) {
     let snapshot = db.snapshot();
     assert!(contents(&snapshot) == *model);
     // Unlike a scan, a lookup depends on every separator.
-    assert!(model.iter().all(|((table, key), value)| snapshot.get(*table, key).unwrap().is_some_and(|it| it == value)));
+    assert!(
+        model
+            .iter()
+            .all(|((table, key), value)| snapshot.get(*table, key).unwrap().is_some_and(|it| it == value))
+    );
 }
 
 #[test]
@@ -104,7 +110,9 @@ fn an_erasure_removes_leaves_and_separators_while_other_owners_write() {
             result.unwrap();
             db.persist().unwrap();
             assert_erased(&disk, &db, &model);
-            assert!(db.background().paused(pontoon_storage::background::Priority::Maintenance) > Duration::ZERO);
+            assert!(
+                db.background().paused(pontoon_storage::background::Priority::Maintenance) > Duration::ZERO
+            );
         });
     }
 }

@@ -23,9 +23,9 @@ use super::{BATCH, RESPONSE_TIMEOUT, Tally, send_all};
 use crate::client::pending::{deleted_id, until_settled};
 use crate::connect::{Retry, StoreChannel, ask, ask_any};
 use crate::keyspace::list_file::{self, Entry};
+use crate::output::Hex;
 use crate::output::note;
 use crate::purges;
-use crate::output::Hex;
 use crate::{Global, consent};
 
 /// The maximum number of concurrent calls for keyspaces that are selected by id, which the bulk streams do

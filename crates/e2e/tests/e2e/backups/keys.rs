@@ -211,17 +211,27 @@ async fn a_rotation_needs_no_restart_and_rewrites_no_data() {
     cli.done(&["keyspace", "create", "early"]);
     let first = write(&scene.cluster, "early", "k", "first").await.expect("writes");
     until_followed(&standby, "early", first);
+    // A piece above 4 MiB is streamed into an object of its own.
+    for key in ["1", "2", "3", "4", "5"] {
+        write(&scene.cluster, "early", key, &key.repeat(1 << 20)).await.expect("writes");
+    }
+    cli.done(&["keyspace", "clone", "early", "large"]);
+    until_followed(&standby, "large", first + 5);
+    assert_ne!(scene.objects("/copies/").len(), 0);
 
     // A file that is being written, or is wrong, changes nothing.
     std::fs::write(&scene.key_file, "half a key").expect("written");
     until("the complaint", || scene.cluster.log(0).contains("previous backup keys stay in use")).await;
     scene.configure("ba", &[]);
     until("the new key", || scene.cluster.log(0).contains("key has changed")).await;
-    let before = scene.objects("/batches/");
+    let data = |scene: &Scene| {
+        BTreeMap::from_iter(["/batches/", "/copies/"].into_iter().flat_map(|it| scene.objects(it)))
+    };
+    let before = data(&scene);
     let report = cli.done(&["backup", "rekey", &scene.url, &scene.key_flag("ba")]);
     assert!(report["data_keys"].as_u64() >= Some(2), "{report}");
     // Only `default` may have had an upload before the new cluster got its version.
-    let after = scene.objects("/batches/");
+    let after = data(&scene);
     assert!(before.iter().filter(|(path, old)| after[*path] != **old).count() <= 1 && before.len() > 1);
 
     scene.configure("b", &[]);
@@ -238,6 +248,8 @@ async fn a_rotation_needs_no_restart_and_rewrites_no_data() {
     cli.refused(&["backup", "verify", &scene.url, &scene.key_flag("a")], &scene.id("b"));
     cli.done(&["restore", &scene.url, &key, "--keyspace=early", "--as=copy", &format!("--at={first}")]);
     assert_eq!(read(&scene.cluster, "copy", "k").await.expect("reads"), "first");
+    cli.done(&["restore", &scene.url, &key, "--keyspace=large", "--as=large-copy"]);
+    assert!(read(&scene.cluster, "large-copy", "5").await.expect("reads") == "5".repeat(1 << 20));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,7 +40,8 @@ fn decompressed(file: &[u8]) -> Vec<u8> {
 fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
     let holds = |path: &PathBuf| {
         let is_of_engine = path.starts_with(dir.join("kv/segments"));
-        std::fs::read(path).is_ok_and(|it| contains(&it, text) || (is_of_engine && contains(&decompressed(&it), text)))
+        std::fs::read(path)
+            .is_ok_and(|it| contains(&it, text) || (is_of_engine && contains(&decompressed(&it), text)))
     };
     files(dir, "").into_iter().filter(holds).collect()
 }
@@ -109,7 +110,10 @@ async fn a_purged_tenant_leaves_every_file_despite_a_move_a_stopped_store_and_ki
     let request = ListPurgesRequest { groups: vec![u64::from_str_radix(id, 16).expect("hex"), 1 << 40] };
     let answer = PurgesClient::new(cluster.admin(1).channel().await).list_purges(request.clone()).await;
     let stores = answer.expect("answers").into_inner().stores;
-    assert!(stores.len() == 3 && stores.iter().all(|it| it.state() == State::Pending && it.pending == request.groups));
+    assert!(
+        stores.len() == 3
+            && stores.iter().all(|it| it.state() == State::Pending && it.pending == request.groups)
+    );
 
     cluster.kill(2);
     let deleted = json(&cluster, &["keyspace", "delete", "gone", "--id", id, "--grace", "0"]);
