@@ -82,7 +82,7 @@ pub mod internal {
     pub use crate::scavenge::Classify;
     pub use crate::segments::is_page_error;
     pub use crate::snapshot::{Iter, Layout, Measure, Record, Snapshot, prefix_range};
-    pub use crate::space::release_ballast_if_full;
+    pub use crate::space::{is_full, release_ballast};
     pub use crate::stopped::Stopped;
     pub use crate::survey::Survey;
     pub use crate::table::Table;

@@ -60,12 +60,16 @@ pub struct DiskUsage {
     pub written_bytes: u64,
 }
 
-/// Deletes the ballast of the closed database in `dir` if its file system is completely full, so that the store can start.
-pub fn release_ballast_if_full(dir: &Path) {
-    if fs::space(dir).is_ok_and(|disk| disk.free_bytes < FULL_FREE_BYTES) {
-        // Without a ballast, the start reports the full disk.
-        let _ = fs::remove_file(dir.join(BALLAST));
-    }
+/// Deletes the ballast of the closed database in `dir`, so that a store can start on a full disk. Returns whether it had one.
+#[must_use]
+pub fn release_ballast(dir: &Path) -> bool {
+    fs::remove_file(dir.join(BALLAST)).is_ok()
+}
+
+/// Returns whether the file system of `dir` is completely full.
+#[must_use]
+pub fn is_full(dir: &Path) -> bool {
+    fs::space(dir).is_ok_and(|disk| disk.free_bytes < FULL_FREE_BYTES)
 }
 
 pub(super) struct FreeSpace {

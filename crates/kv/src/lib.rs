@@ -116,7 +116,7 @@ pub mod internal {
     pub use crate::archive::gate::{FenceGate, Held};
     pub use crate::command::{RECOVERY_RAISE, recovery_raise};
     pub use crate::consensus::propose_status;
-    pub use crate::db::release_ballast_if_full;
+    pub use crate::db::{is_full, release_ballast};
     pub use crate::error::texts::etcd_error;
     pub use crate::ownership::{Departure, Loader, Ownership, Stage, is_consistent};
     pub use crate::services::resumable::{KeptKeys, POSITION_REPORT_ID, Resumable};

@@ -64,7 +64,7 @@ fn a_power_cut_during_an_erasure_loses_nothing_and_one_after_it_brings_nothing_b
     let (store, _) = open_memory(&disk, repairing()).unwrap();
     fill_and_destroy(&store);
     let before = files_with_secret(&disk);
-    for kind in ["journal-", "cold", "outline-cold-"] {
+    for kind in ["journal-", "COLD", "outline-cold-"] {
         assert!(before.iter().any(|name| name.starts_with(kind)), "no {kind} in {before:?}");
     }
     let began = disk.recorded();
@@ -125,8 +125,10 @@ fn segments_that_are_kept_for_a_follower_go_once_the_erasure_is_urgent() {
 
 #[test]
 fn an_erasure_does_not_take_the_last_free_space() {
-    let disk = MemoryDisk::new();
-    let (store, _) = open_memory(&disk, repairing()).unwrap();
+    let (disk, mut options) = (MemoryDisk::new(), repairing());
+    // A routine rewrite of the cold tier would free space at any time.
+    options.cold_slack_bytes = 1 << 30;
+    let (store, _) = open_memory(&disk, options).unwrap();
     fill_and_destroy(&store);
     wait_until(|| store.stats().live_segments == 3 && store.stats().spare_segments == 1);
     let used: usize = disk.list().unwrap().iter().filter_map(|name| Some(disk.read(name)?.len())).sum();

@@ -11,6 +11,7 @@ use crate::format::history::IDENTITY;
 /// The location of a one-off or continuous backup. It is the parent of the histories, which are the
 /// directories of individual clusters or backup runs.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a command has one or two of them")]
 pub enum BackupLocation {
     /// A local directory without encryption.
     Directory(PathBuf),

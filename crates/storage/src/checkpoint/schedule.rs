@@ -117,8 +117,8 @@ impl Scheduler {
                 state.erasure = Erasure::Stopped;
                 continue;
             }
-            let may_keep = !is_damaged
-                && !(is_outdated && state.erasure.forbids_keeping())
+            let must_go = is_damaged || (is_outdated && state.erasure.forbids_keeping());
+            let may_keep = !must_go
                 && state.segments.len() < options.kept_segments_max
                 && free >= 4 * options.space_reserve_bytes;
             if may_keep {

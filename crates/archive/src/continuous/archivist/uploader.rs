@@ -185,7 +185,7 @@ impl<'a> Uploader<'a> {
     /// The local replica of a group, if it is open.
     fn source(&self, group: GroupId) -> Option<Source> {
         let Archivist { engine, directory, .. } = self.archivist;
-        engine.keyspace(group).map(Source::Keyspace).or_else(|| directory.log(group).map(Source::Log))
+        engine.keyspace(group).map(Source::Keyspace).or_else(|| directory.open_log(group).map(Source::Log))
     }
 
     /// Resets a group's upload state, and makes the uploader ignore the results of its uploads in flight.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pontoon_platform::{mpsc, thread};
 use rustix::io::Errno;
 
 use super::*;
@@ -43,10 +44,10 @@ fn fill_and_delete(deleted: u8, records: u64) -> (Database, Model) {
     (db, model)
 }
 
-fn begin(db: &Database, deleted: u8) -> pontoon_platform::mpsc::Receiver<Result<(), ErasureError>> {
+fn begin(db: &Database, deleted: u8) -> mpsc::Receiver<Result<(), ErasureError>> {
     let kept = (0..OWNERS).filter(|owner| *owner != deleted).map(u64::from).collect();
     let owners = Owners { of_key: |key| key.first().copied().map(u64::from), kept };
-    let (done, result) = pontoon_platform::mpsc::channel();
+    let (done, result) = mpsc::channel();
     db.erase(owners, Instant::now() + Duration::from_secs(3600), move |result| drop(done.send(result)));
     result
 }
@@ -103,7 +104,8 @@ fn an_erasure_removes_leaves_and_separators_while_other_owners_write() {
                 model.insert((Table::Current, key), b"new".to_vec());
                 db.commit(&batch).unwrap();
                 db.background().note_request();
-                if let Ok(result) = ended.recv_timeout(Duration::from_millis(2)) {
+                thread::sleep(Duration::from_millis(2));
+                if let Some(result) = ended.try_iter().next() {
                     break result;
                 }
             };

@@ -133,6 +133,7 @@ async fn a_restore_is_repeatable_and_detects_another_keyspace_of_the_same_name()
     catalogued(&stage, "tenant").await;
     cli.done(&["keyspace", "create", "namesake"]);
     put(&cluster, &cli, "namesake", "other").await;
+    shipped(&stage, &cluster, ("keyspace", "namesake"), 2).await;
     cli.refused(&["restore", &url, "--keyspace=tenant", "--rename=namesake"], "exists already");
     // The restored keyspace keeps its target of three replicas, although this cluster has only one store.
     cli.done(&["restore", &url, "--keyspace=tenant", "--rename=copy"]);

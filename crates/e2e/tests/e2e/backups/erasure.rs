@@ -95,11 +95,8 @@ async fn an_erased_tenant_is_readable_nowhere_and_its_neighbour_restores_to_ever
     cli.refused(&erase, "is not deleted");
     primary.run_until(0, &["keyspace", "delete", "tenant", &id], |it| it.is_some());
     cli.refused(&["keyspace", "erase", "kept", &id], "belongs to the keyspace \"tenant\"");
-    let token = cli.done(&["operator", "add", "olga", "--role=operator"])["token"]
-        .as_str()
-        .expect("a token")
-        .to_owned();
-    cli.clone().with_token(&token).refused(&erase, "admin");
+    let added = cli.run(&["operator", "add", "olga", "--role=operator"]);
+    cli.clone().with_token(added.lines().last().expect("a token")).refused(&erase, "admin");
 
     // The caller and all stores stop before the bucket has changed. The cluster finishes the erasure by itself.
     proxy.set(Fault::Refused);
@@ -177,6 +174,7 @@ async fn a_purged_tenant_and_a_log_are_found_in_the_backup_and_erased_also_from_
     until_restorable(&cluster).await;
     let (one_off, before) = (stage.server.url("one-off"), now());
     cli.done(&["backup", &one_off, &key]);
+    assert_eq!(files(&bucket.join("one-off"), "/keys/").len(), 6, "five groups and the history have a key");
 
     // An ordinary deletion keeps the backup.
     cli.done(&["keyspace", "delete", "tenant", &tenant, "--grace=0s"]);

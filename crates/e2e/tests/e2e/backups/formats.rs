@@ -1,6 +1,6 @@
 //! Backups that earlier builds wrote: `server/tests/golden/backup-N` has a one-off and a continuous backup of each format. From format 3
 //! on, both have the same layout. In `backup-2-and-3`, builds of these two formats alternated on one data directory.
-//! `backup-3-lz4` is compressed.
+//! `backup-3-lz4` is compressed. `backup-3-data-keys` has data keys, wrapped with the key in its file `key`.
 //!
 //! In each, the keyspace `tenant` has a limit of 77 watches and the values `v1` to `v3` of the key `k`, and the log `orders`
 //! has the entries `first` and `second`.
@@ -10,12 +10,17 @@ use pontoon_proto::etcdserverpb::RangeRequest;
 
 use super::text;
 
-async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_limits: bool) {
+async fn restores(
+    from: &str,
+    flags: &[&str],
+    environment: &[(&'static str, &'static str)],
+    has_limits: bool,
+) {
     let mut cluster = Cluster::start_open(Open::Golden, 1, &[]);
     cluster.environment.extend(environment);
     let cli = cluster.cli(0);
-    cli.done(&["backup", "verify", from]);
-    cli.done(&["restore", from, "--bump-revision=0"]);
+    cli.done(&[&["backup", "verify", from], flags].concat());
+    cli.done(&[&["restore", from, "--bump-revision=0"], flags].concat());
     for (revision, value) in [(2, "v1"), (3, "v2"), (0, "v3")] {
         let range =
             cli.request(RangeRequest { key: "k".into(), revision, ..RangeRequest::default() }, "tenant");
@@ -27,10 +32,12 @@ async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_of_every_format_restore() {
-    for format in ["1", "2", "3", "3-lz4", "2-and-3"] {
+    for format in ["1", "2", "3", "3-lz4", "3-data-keys", "2-and-3"] {
         let golden = golden_directory(&format!("backup-{format}"));
+        let key = format!("--encryption-key={}", text(&golden.join("key")));
+        let flags = Vec::from_iter(Some(key.as_str()).filter(|_| format == "3-data-keys"));
         if format != "2-and-3" {
-            restores(text(&golden.join("one-off")), &[], format != "1").await;
+            restores(text(&golden.join("one-off")), &flags, &[], format != "1").await;
         }
         let stage = Stage::new();
         let (url, environment) = (stage.server.url("b"), stage.server.environment());
@@ -40,6 +47,6 @@ async fn backups_of_every_format_restore() {
             let name = text(path.strip_prefix(&objects).expect("below it"));
             bucket.put(name, std::fs::read(&path).expect("an object").into()).await.expect("stored");
         }
-        restores(&url, &environment, true).await;
+        restores(&url, &flags, &environment, true).await;
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn until_restorable(cluster: &Cluster) {
             .as_str()
             .filter(|time| is_later(time))
             .map(drop)
-            .ok_or(format!("{status} {error}"))
+            .ok_or_else(|| format!("{status} {error}"))
     })
     .await;
 }

@@ -53,7 +53,7 @@ fn has_secrets_in(cluster: &Cluster, store: usize, part: &str) -> bool {
 
 fn assert_has_no_secret(cluster: &Cluster, store: usize) {
     for secret in SECRETS {
-        assert_eq!(files_with(cluster.data_dir(store), secret), [Path::new(""); 0], "store {store}");
+        assert_eq!(files_with(cluster.data_dir(store), secret), Vec::<PathBuf>::new(), "store {store}");
     }
 }
 
@@ -118,7 +118,16 @@ async fn a_purged_tenant_leaves_every_file_despite_a_move_a_stopped_store_and_ki
     cluster.kill(2);
     let deleted = json(&cluster, &["keyspace", "delete", "gone", "--id", id, "--grace", "0"]);
     assert_eq!(states(&deleted["purges"]), ["pending", "pending", "unanswered"]);
-    let (_, said, _) = pontoon(&cluster, &["log", "delete", "orders", "--yes", "--grace", "0"]);
+    let log = json(&cluster, &["log", "describe", "orders"])["id"].clone();
+    let said = cluster.cli(0).run(&[
+        "log",
+        "delete",
+        "orders",
+        "--id",
+        log.as_str().expect("an id"),
+        "--grace",
+        "0",
+    ]);
     assert!(said.contains("removed within 10 minutes") && said.contains("when it returns"), "{said}");
 
     // Kill a store when its pass has replaced the cold tier, a second before it reaches the journal.
