@@ -245,7 +245,7 @@ small-disk:
     cargo test --locked -p pontoon-e2e --no-run
     TMPDIR="$dir/mounted" PONTOON_SMALL_DISK="$dir/mounted" \
         cargo test --locked -p pontoon-e2e full_disk -- --ignored --nocapture
-    cargo test --locked -p pontoon-e2e full_xfs_disk -- --ignored
+    cargo test --locked -p pontoon-e2e full_xfs_or_btrfs_disk -- --ignored
 
 # Fuzzes the opening of a log store (needs cargo-fuzz). No single allocation may have 64 MiB. The variable lets the pinned
 # compiler do what fuzzing needs and only nightly ones do otherwise.

@@ -9,6 +9,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not respond. Groups keep serving while they have a quorum; a second failure may cost it."
+      - alert: PontoonNoStores
+        # Kubernetes lists no target for a pod that cannot be scheduled, so `up` is absent instead of 0.
+        expr: |
+          absent(up{job=~"pontoon.*"})
+            or (count by (job) (count_over_time(up{job=~"pontoon.*"}[1h])) unless count by (job) (up))
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus finds no store of a cluster, so no other alert can fire. Check its pods, and the scrape configuration."
       - alert: PontoonKeyspacesUnavailable
         # The least count, because a store that is cut off sees every keyspace as unavailable.
         expr: min by (job) (pontoon_keyspaces_unavailable) > 0

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use pontoon_kv::internal::{is_full, release_ballast};
 use pontoon_node::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord};
 use pontoon_node::state_machine::StateMachine as _;
 use pontoon_raft_core::types::StoreId;
@@ -101,11 +102,10 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
             OpenError::Io { action: "create the data directory's subdirectory", path, source }
         })?;
     }
-    // Opening the log writes to the disk, and comes before the engine watches its space.
-    pontoon_kv::internal::release_ballast_if_full(&dir.join("kv"));
     privacy::narrow(dir);
     let approve = |run| stopped::approve_repair(dir, run);
-    let (log, report) = open_approved(&dir.join("log"), log_options(), &[META_GROUP], &approve)?;
+    let open = || open_approved(&dir.join("log"), log_options(), &[META_GROUP], &approve);
+    let (log, report) = with_ballast(&dir.join("kv"), open)?;
     if let Some(torn) = &report.torn_tail {
         tracing::warn!(
             ?torn,
@@ -114,6 +114,21 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
         );
     }
     Ok(log)
+}
+
+/// Opens the log, and gives it the space of the engine's ballast if the disk is full. The engine does that by itself only once it
+/// runs. A quota, or a file system that is out of metadata space, shows only in the error.
+fn with_ballast<T>(engine: &Path, mut open: impl FnMut() -> Result<T, OpenError>) -> Result<T, OpenError> {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    let _ = is_full(engine) && release_ballast(engine);
+    match open() {
+        Err(OpenError::Io { source, .. })
+            if matches!(source.kind(), StorageFull | QuotaExceeded) && release_ballast(engine) =>
+        {
+            open()
+        }
+        opened => opened,
+    }
 }
 
 /// Returns the options of a store's log.
@@ -167,6 +182,19 @@ pub fn found(
 mod tests {
     use super::*;
     use crate::process::error::exit_code;
+
+    #[test]
+    fn only_a_lack_of_space_releases_the_ballast_although_the_disk_reports_enough() {
+        use io::ErrorKind::{PermissionDenied, QuotaExceeded, StorageFull};
+        for (kind, is_released) in [(StorageFull, true), (QuotaExceeded, true), (PermissionDenied, false)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let ballast = dir.path().join("BALLAST");
+            std::fs::write(&ballast, "").expect("written");
+            let failure = || OpenError::Io { action: "write", path: String::new(), source: kind.into() };
+            let opened = with_ballast(dir.path(), || if ballast.exists() { Err(failure()) } else { Ok(()) });
+            assert_eq!((opened.is_ok(), ballast.exists()), (is_released, !is_released), "{kind}");
+        }
+    }
 
     /// A transient I/O error on the registry must not stop the store permanently.
     #[test]

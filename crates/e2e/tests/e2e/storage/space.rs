@@ -130,12 +130,12 @@ impl SmallDisk {
         mount.is_ok_and(|mount| mount.status.success()).then(|| Self(at.to_owned()))
     }
 
-    /// Mounts an XFS image of the smallest size. Returns `None` without `mkfs.xfs`, or the permission to mount.
-    fn mount_xfs(at: &Path, image: &Path) -> Option<Self> {
+    /// Mounts an image of the smallest size that XFS allows. Returns `None` without the program `mkfs`, or the permission to mount.
+    fn mount_image(mkfs: &str, at: &Path, image: &Path) -> Option<Self> {
         fs::create_dir_all(at).expect("a directory");
         File::create(image).and_then(|file| file.set_len(320 * MIB)).expect("an image");
         let succeeds = |command: &mut Command| command.output().is_ok_and(|it| it.status.success());
-        let is_mounted = succeeds(Command::new("mkfs.xfs").arg(image))
+        let is_mounted = succeeds(Command::new(mkfs).arg(image))
             && succeeds(Command::new("mount").args(["-o", "loop"]).arg(image).arg(at));
         is_mounted.then(|| Self(at.to_owned()))
     }
@@ -323,10 +323,17 @@ async fn a_repair_that_does_not_fit_waits_for_space_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mkfs.xfs, and root to mount a loop device; `just small-disk` runs it"]
-async fn a_store_starts_on_a_full_xfs_disk() {
+#[ignore = "needs mkfs.xfs and mkfs.btrfs, and root to mount a loop device; `just small-disk` runs it"]
+async fn a_store_starts_on_a_full_xfs_or_btrfs_disk() {
+    for mkfs in ["mkfs.xfs", "mkfs.btrfs"] {
+        starts_on_a_full_disk(mkfs).await;
+    }
+}
+
+async fn starts_on_a_full_disk(mkfs: &str) {
     let mut cluster = Cluster::new(1, &[]);
-    let disk = SmallDisk::mount_xfs(cluster.data_dir(0), &cluster.beside("image")).expect("it is mounted");
+    let disk =
+        SmallDisk::mount_image(mkfs, cluster.data_dir(0), &cluster.beside("image")).expect("it is mounted");
     cluster.restart_all();
     cluster.put(0, "k", "v").await;
     retry("the ballast", || async { fs::metadata(disk.0.join("kv/BALLAST")).map_err(|it| it.to_string()) })
