@@ -148,7 +148,14 @@ impl AdminService {
             // replica of it.
             let named = self.registry().group_named(&request.group).map(GroupRecord::id);
             let reports = vec![self.own_health(named, request).await];
-            return Ok(api::HealthResponse { cluster, store, reports, ..Default::default() });
+            let cluster_version = self.registry().version().to_string();
+            return Ok(api::HealthResponse {
+                cluster,
+                store,
+                reports,
+                cluster_version,
+                ..Default::default()
+            });
         }
         let named = match request.group.as_str() {
             "" => None,

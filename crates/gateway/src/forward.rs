@@ -36,7 +36,9 @@ use pontoon_cluster::{KeyspaceDirectory, dormant};
 use pontoon_http2::internal::EncodedHead;
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, with_name};
 use pontoon_kv::{FastPathResponse, outcome};
-use pontoon_node::internal::{Candidate, Condition, is_alert, ranked_stores, replica_health};
+use pontoon_node::internal::{
+    Candidate, Condition, has_stopped_rpc, health_changes, is_alert, ranked_stores, replica_health,
+};
 use pontoon_node::meta::Registry;
 use pontoon_node::{Need, Node};
 use pontoon_platform::task::in_order;
@@ -216,7 +218,7 @@ impl Forwarder {
     }
 
     /// Runs a unary call at the local replica. Returns the stores to try instead if that replica cannot serve it, and the call is
-    /// a read or was not executed. `message` is the call's message.
+    /// a read or was not executed. Any other write fails once this store is cut off. `message` is the call's message.
     pub(crate) async fn serve_or_leave(
         &self,
         request: &Request<()>,
@@ -228,17 +230,29 @@ impl Forwarder {
             Route::Remote(upstream) if methods::is_unary(request.uri().path()) => Some(upstream),
             _ => None,
         };
-        // A call at a store without any sign of trouble needs no timer.
-        let result = if is_alert(&self.0.node) {
-            tokio::select! {
-                biased;
-                result = served => result,
-                upstream = Box::pin(unary::until_some(|| upstream().filter(|_| is_read()))) => {
-                    return ControlFlow::Break(upstream);
-                }
+        let outdone = async {
+            // A call at a store without any sign of trouble needs no timer.
+            let (node, mut cut_off_since) = (&self.0.node, None);
+            let mut changes = health_changes(node, node.store());
+            if !is_alert(node) {
+                let _ = in_order(changes.changed()).await;
             }
-        } else {
-            served.await
+            let check = || {
+                let upstream = upstream()?;
+                if is_read() {
+                    return Some(ControlFlow::Break(upstream));
+                }
+                let since = cut_off_since.take().unwrap_or_else(Instant::now);
+                cut_off_since = self.0.is_cut_off(&upstream.name).then_some(since);
+                let is_lost = cut_off_since?.elapsed() >= unary::WRITE_CUT_OFF_WAIT_MAX;
+                is_lost.then(|| ControlFlow::Continue(Err(unary::outdone())))
+            };
+            Box::pin(unary::until_some(check)).await
+        };
+        let result = tokio::select! {
+            biased;
+            result = served => result,
+            decided = outdone => return decided,
         };
         let error = match &result {
             Ok(FastPathResponse::Message(_)) => None,
@@ -430,6 +444,12 @@ impl Shared {
         registry.group_named(name).map(ranked).unwrap_or_default()
     }
 
+    /// Returns whether this store reaches no quorum of the keyspace `name`.
+    fn is_cut_off(&self, name: &str) -> bool {
+        let condition = |group| replica_health(&self.node, group, self.node.store()).condition;
+        self.registry.borrow().group_named(name).map(condition) == Some(Condition::CutOff)
+    }
+
     /// Returns the other stores for a request, if the local replica cannot serve and the first of them is better off.
     fn better_than_local<B>(
         &self,
@@ -438,7 +458,10 @@ impl Shared {
         connection: u64,
     ) -> Option<Vec<StoreId>> {
         let own = replica_health(&self.node, self.registry.borrow().group_named(name)?, self.node.store());
-        if own.condition == Condition::Serving || !self.dispatcher.channels.has_tunnels() {
+        if own.condition == Condition::Serving
+            || has_stopped_rpc(&self.node)
+            || !self.dispatcher.channels.has_tunnels()
+        {
             return None;
         }
         let others = self.ranked(request, name, connection);

@@ -89,16 +89,8 @@ impl Fleet {
     /// # Errors
     /// A stream has ended or hangs, a lease is lost, or an event was lost or repeated.
     pub async fn check(&self) -> Result<Calls, String> {
-        self.check_where(|_| true).await
-    }
-
-    /// Like [`Self::check`], for the clients that first connected to some of the stores.
-    ///
-    /// # Errors
-    /// As for [`Self::check`].
-    pub async fn check_where(&self, is_meant: impl Fn(usize) -> bool) -> Result<Calls, String> {
-        let (mut all, meant) = (Calls::default(), self.clients.iter().filter(|(at, ..)| is_meant(*at)));
-        for calls in try_join_all(meant.map(|(_, client, _)| client.check())).await? {
+        let mut all = Calls::default();
+        for calls in try_join_all(self.clients.iter().map(|(_, client, _)| client.check())).await? {
             all.longest_silence = all.longest_silence.max(calls.longest_silence);
             (all.count, all.slowest) = (all.count + calls.count, all.slowest.max(calls.slowest));
             all.failed.extend(calls.failed);

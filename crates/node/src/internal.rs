@@ -50,6 +50,12 @@ pub fn is_alert(node: &Node) -> bool {
     node.alerts().is_raised()
 }
 
+/// Returns whether failure injection has stopped the node's RPC, so that it must not forward the calls to its replicas either.
+#[must_use]
+pub fn has_stopped_rpc(node: &Node) -> bool {
+    node.failures().drops_all_messages()
+}
+
 /// Subscribes to the changes after which a replica on `store`, which may be the node's own, may be worse off than another.
 #[must_use]
 pub fn health_changes(node: &Node, store: StoreId) -> watch::Receiver<()> {

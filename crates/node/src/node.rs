@@ -204,6 +204,15 @@ impl Node {
     pub(crate) fn replica_health(&self, group: &GroupRecord, store: StoreId) -> ReplicaHealth {
         let report = links::outages(self.transport(), store);
         let mut condition = Condition::of(group, store, report.as_deref());
+        // The report on an own replica may be a fifth of a second old.
+        let has_caught_up =
+            || self.shared(group.id()).is_some_and(|it| it.standing.is_caught_up(it.applied()));
+        if store == self.store()
+            && matches!(condition, Condition::Behind | Condition::Leaderless)
+            && has_caught_up()
+        {
+            condition = Condition::Serving;
+        }
         if report.is_none() && self.inner.features.of(store).is_some_and(|it| it & FEATURE_VERSION_0_5 != 0) {
             condition = condition.max(Condition::STARTING);
         }

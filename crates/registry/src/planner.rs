@@ -126,7 +126,12 @@ impl<'a> Planner<'a> {
                 // Count only the replica moves that can make progress, so that a stuck one does not use up the
                 // limit on concurrent moves.
                 if planner.is_catching_up(first, replica) {
-                    planner.take_slots(planner.priority(first), alike.count());
+                    // The move of a sound replica repairs nothing, even if its group needs a repair too.
+                    let priority = match planner.counts(replica.replaces) {
+                        true => MovePriority::Drain,
+                        false => planner.priority(first),
+                    };
+                    planner.take_slots(priority, alike.count());
                 }
             }
         }
@@ -138,13 +143,15 @@ impl<'a> Planner<'a> {
         is(replica, &[ReplicaState::Joining]) && group.has_quorum(alive) && alive.contains(&replica.store)
     }
 
+    /// Returns whether a replica on this store counts towards its group's redundancy.
+    fn counts(&self, store: u64) -> bool {
+        !self.lost.contains(&store) && (self.takes(store) || self.observed.alive.contains(&store))
+    }
+
     /// Returns the priority of any move that the group needs.
     fn priority(&self, group: &GroupRecord) -> MovePriority {
         let voters = || group.voters().map(|voter| voter.store);
-        let counts = |store: &u64| {
-            !self.lost.contains(store) && (self.takes(*store) || self.observed.alive.contains(store))
-        };
-        if voters().filter(counts).count() < self.registry.target_voters(group) {
+        if voters().filter(|store| self.counts(*store)).count() < self.registry.target_voters(group) {
             MovePriority::Repair
         } else if group.replicas.iter().any(|replica| !self.takes(replica.store)) {
             MovePriority::Removal

@@ -67,7 +67,7 @@ struct Run<'a> {
 pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &mut Operator) -> anyhow::Result<()> {
     let (balancer, fleet) = (Balancer::new(Arc::clone(cluster)), Fleet::default());
     let mut run = Run { cluster, operator, balancer, fleet, groups: Vec::new(), lost: None };
-    for number in 0..2 * BUSY_KEYSPACES {
+    for _ in 0..2 * BUSY_KEYSPACES {
         run.create(REPLICAS as u32).await;
     }
     run.settle().await?;
@@ -155,19 +155,8 @@ impl Run<'_> {
     }
 
     async fn require(&self, property: &'static str, event: &str, holds: impl FnOnce(&Calls) -> bool) {
-        self.require_at(|_| true, property, event, holds).await;
-    }
-
-    /// Checks a property of the clients of some stores.
-    async fn require_at(
-        &self,
-        is_meant: impl Fn(StoreId) -> bool,
-        property: &'static str,
-        event: &str,
-        holds: impl FnOnce(&Calls) -> bool,
-    ) {
         let world = self.cluster.world();
-        match self.fleet.check_where(|store| is_meant(StoreId(store as u64))).await {
+        match self.fleet.check().await {
             Ok(calls) if holds(&calls) => world.event("clients checked", format_args!("{event}: {calls}")),
             Ok(calls) => world.violate(property, format!("{event}: {calls}")),
             Err(error) => {

@@ -282,6 +282,14 @@ impl KeyspaceDirectory {
         }
     }
 
+    /// Returns the state of a log's open replica, even if it may not serve requests, as in its grace period.
+    pub fn open_log(&self, group: GroupId) -> Option<Arc<LogState>> {
+        match self.read().by_group.get(&group)?.here.as_ref()? {
+            Hosted::Log(log) => Some(Arc::clone(log)),
+            Hosted::Kv(_) => None,
+        }
+    }
+
     /// Returns the logs whose local replicas may serve requests, in the order of their ids.
     pub fn logs(&self) -> Vec<Arc<LogState>> {
         let log = |entry: &Entry| match entry.serving()? {

@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A write waits this long for a hanging disk, because its client cannot simply repeat it.
 const WRITE_DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A write waits this long at a store that is cut off. By then, a probe shows whether another store is really better off.
-const WRITE_CUT_OFF_WAIT_MAX: Duration = Duration::from_millis(600);
+pub(super) const WRITE_CUT_OFF_WAIT_MAX: Duration = Duration::from_millis(600);
 /// An error that comes later is retried only if another replica can serve. Otherwise that one would wait as long for a leader.
 pub(super) const RETRIED_ERROR_AGE_MAX: Duration = Duration::from_secs(3);
 

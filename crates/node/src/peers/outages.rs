@@ -70,7 +70,7 @@ impl Suspect {
             Some((index, since)) if applied < index => self.outage.is_some() || now >= since + DELAY_MAX,
             paid => {
                 self.owed = Some((leader_commit, now));
-                paid.map_or(self.outage.is_some(), |(_, since)| now >= since + DELAY_MAX)
+                paid.map_or_else(|| self.outage.is_some(), |(_, since)| now >= since + DELAY_MAX)
             }
         };
         self.outage = (is_behind || has_returned_late).then_some(Outage::Behind);

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 /// A replica is followed once it has this many committed entries to apply.
 const LAG_MAX: u64 = 256;
-/// A follower asks for its leader's commit index after this many heartbeats without one.
+/// A follower asks for its leader's commit index at the first of every this many heartbeats without one.
 const UNINFORMED_HEARTBEATS_MAX: u8 = 3;
 
 /// What a replica knows of its leader's progress. Its shard writes it.
@@ -31,6 +31,11 @@ pub(crate) struct Standing {
 impl Standing {
     pub(crate) fn leader_commit(&self) -> LogIndex {
         LogIndex(self.leader_commit.load(Relaxed))
+    }
+
+    /// Returns whether the replica follows a leader, and has applied all that this leader has stated as committed.
+    pub(crate) fn is_caught_up(&self, applied: LogIndex) -> bool {
+        (1..=applied.0).contains(&self.leader_commit().0)
     }
 
     /// Records the leader's commit index. Returns whether the replica may be behind.
@@ -52,8 +57,8 @@ impl Standing {
         if self.leader_commit().0 != 0 {
             return false;
         }
-        let count = (self.uninformed_heartbeats.load(Relaxed) + 1) % UNINFORMED_HEARTBEATS_MAX;
-        self.uninformed_heartbeats.store(count, Relaxed);
+        let count = self.uninformed_heartbeats.load(Relaxed);
+        self.uninformed_heartbeats.store((count + 1) % UNINFORMED_HEARTBEATS_MAX, Relaxed);
         count == 0
     }
 
@@ -120,7 +125,7 @@ mod tests {
     #[test]
     fn a_follower_that_gets_only_heartbeats_asks_until_it_knows_the_commit_index() {
         let standing = Standing::default();
-        assert_eq!([(); 6].map(|()| standing.note_heartbeat()), [false, false, true, false, false, true]);
+        assert_eq!([(); 6].map(|()| standing.note_heartbeat()), [true, false, false, true, false, false]);
         assert!(standing.note_commit(LogIndex(1000), LogIndex(10), LogIndex(10)));
         assert!(standing.take_late_return());
         assert_eq!([(); 6].map(|()| standing.note_heartbeat()), [false; 6]);

@@ -48,14 +48,7 @@ impl Run<'_> {
         world.event("fault", format_args!("{event}"));
         self.degrade(store, self.voters(number)?, |link| link.blocked = true);
         sleep(FAULT_DURATION).await;
-        self.require_at(|at| at != store, BRIEF_OUTAGE, &event, |calls| is_brief(calls, began)).await;
-        // The store itself cannot learn the outcome of the writes that it has accepted before it noticed.
-        let has_recovered = |calls: &Calls| {
-            calls.longest_silence <= OUTAGE_MAX
-                && calls.failed.iter().all(|it| it.began <= began + OUTAGE_MAX)
-        };
-        self.require_at(|at| at == store, "a store that is partly cut off forwards", &event, has_recovered)
-            .await;
+        self.require(BRIEF_OUTAGE, &event, |calls| is_brief(calls, began)).await;
         cluster.network().heal();
         self.require_no_error("the end of a partial partition").await
     }

@@ -242,6 +242,11 @@ fn encode((messages, proposals, replies, reports, ping): Parts) -> Vec<u8> {
         replica_checks: Vec::new(),
         unobserved_groups: Vec::new(),
         client_connections: None,
+        outages: Some(pb::Outages {
+            unreached_stores: vec![83],
+            behind_groups: vec![84],
+            ..Default::default()
+        }),
         declined_transfers: Vec::new(),
     }
     .encode_to_vec()

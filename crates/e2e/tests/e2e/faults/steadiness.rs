@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pontoon_harness::fleet::{Calls, Fleet};
-use pontoon_harness::{Cluster, Etcd, PATIENCE, Process, Proxy, Random, retry};
+use pontoon_harness::{Cluster, Etcd, PATIENCE, Process, Proxy, Random, noise, retry, voters};
+use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Endpoint;
 
@@ -29,6 +30,8 @@ enum Fault {
     Silent,
     Isolated,
     HangingDisk,
+    PartlyCutOff,
+    FarBehind,
 }
 
 /// Delays each sync of a process, until the result is dropped.
@@ -56,8 +59,10 @@ fn name(store: usize) -> String {
 struct Run {
     cluster: Cluster,
     balancer: Proxy,
-    /// The link to the victim, and then its links to the other stores.
-    links: Vec<Proxy>,
+    /// Each store's link to the victim.
+    inbound: Vec<Proxy>,
+    /// The victim's link to each store.
+    outbound: Vec<Proxy>,
     fleet: Fleet,
     /// The clients of other libraries, each with its standard input.
     foreign: Vec<(Process, PipeWriter)>,
@@ -66,9 +71,19 @@ struct Run {
 impl Run {
     async fn start() -> Self {
         let cluster = Cluster::new_with_tenant(FOUNDERS, &["--auto-compaction-retention=20s"]);
-        let links = vec![Proxy::start(vec![cluster.stores[VICTIM].peer_address()]).await];
+        let mut inbound = Vec::new();
+        for _ in 0..=FOUNDERS {
+            inbound.push(Proxy::start(vec![cluster.stores[VICTIM].peer_address()]).await);
+        }
         let balancer = Proxy::start(vec![cluster.endpoint(0)]).await;
-        let mut run = Self { cluster, balancer, links, fleet: Fleet::default(), foreign: Vec::new() };
+        let mut run = Self {
+            cluster,
+            balancer,
+            inbound,
+            outbound: Vec::new(),
+            fleet: Fleet::default(),
+            foreign: Vec::new(),
+        };
         (0..FOUNDERS).for_each(|store| run.spawn(store));
         (0..FOUNDERS).for_each(|store| run.cluster.wait_ready(store));
         run.cluster.provision();
@@ -83,11 +98,11 @@ impl Run {
     /// Starts a store whose links to and from the victim can be cut.
     fn spawn(&mut self, store: usize) {
         let dial = |(peer, link): (usize, &Proxy)| format!("--dial={}={}", name(peer), link.address);
-        let peers = (0..self.cluster.stores.len()).filter(|peer| *peer != VICTIM);
+        let peers = self.outbound.iter().enumerate().filter(|(peer, _)| *peer != VICTIM);
         self.cluster.extra_mut().truncate(1);
         match store {
-            VICTIM => self.cluster.extra_mut().extend(peers.zip(&self.links[1..]).map(dial)),
-            _ => self.cluster.extra_mut().push(dial((VICTIM, &self.links[0]))),
+            VICTIM => self.cluster.extra_mut().extend(peers.map(dial)),
+            _ => self.cluster.extra_mut().push(dial((VICTIM, &self.inbound[store]))),
         }
         match store {
             FOUNDERS => self.cluster.spawn_joining(store, &[0]),
@@ -178,8 +193,8 @@ impl Run {
         self.place_replica(VICTIM, NEIGHBOUR).await;
         self.require_no_error("the rebalancing").await;
 
-        for peer in (0..=FOUNDERS).filter(|peer| *peer != VICTIM) {
-            self.links.push(Proxy::start(vec![self.cluster.stores[peer].peer_address()]).await);
+        for peer in 0..=FOUNDERS {
+            self.outbound.push(Proxy::start(vec![self.cluster.stores[peer].peer_address()]).await);
         }
         self.route_around(Some(VICTIM));
         self.cluster.signal(VICTIM, "TERM");
@@ -201,11 +216,12 @@ impl Run {
         }
         self.add_clients(VICTIM).await;
         self.route_around(Some(VICTIM));
-        let mut hang = None;
+        let (mut hang, replicas) = (None, self.cluster.replicas().await);
         match fault {
-            Fault::Killed => self.cluster.kill(VICTIM),
+            Fault::Killed | Fault::FarBehind => self.cluster.kill(VICTIM),
             Fault::Silent => self.cluster.signal(VICTIM, "STOP"),
-            Fault::Isolated => self.links.iter().for_each(|link| link.cut(true)),
+            Fault::Isolated => self.cut(0..=FOUNDERS, true),
+            Fault::PartlyCutOff => self.cut(replicas, true),
             Fault::HangingDisk => hang = Some(delay_syncs(self.cluster.pid(VICTIM), 2 * PATIENCE)),
         }
         let began = Instant::now();
@@ -213,19 +229,80 @@ impl Run {
             sleep(OUTAGE_MAX).await;
             self.fleet.until_moved(VICTIM).await.expect("the store sends its clients away");
         }
-        self.fleet.remove(VICTIM);
+        if fault != Fault::PartlyCutOff {
+            self.fleet.remove(VICTIM);
+        }
         sleep_until(began + FAULT_DURATION).await;
+        let event = format!("{} is {fault:?} (leader: {leads})", name(VICTIM));
         match fault {
             Fault::Killed => self.spawn(VICTIM),
             Fault::Silent => self.cluster.signal(VICTIM, "CONT"),
-            Fault::Isolated => self.links.iter().for_each(|link| link.cut(false)),
+            Fault::Isolated => self.cut(0..=FOUNDERS, false),
+            Fault::PartlyCutOff => {
+                self.require_brief_outage(&event, began).await;
+                self.cut(0..=FOUNDERS, false);
+            }
+            Fault::FarBehind => self.return_far_behind(&event, began).await,
             Fault::HangingDisk => drop(hang),
         }
         self.until_ready(VICTIM).await;
-        // The simulation also bounds the calls' durations, which depend on this machine's load.
-        let calls = self.calls(&format!("{} is {fault:?} (leader: {leads})", name(VICTIM))).await;
+        self.require_brief_outage(&event, began).await;
+        self.fleet.remove(VICTIM);
+    }
+
+    fn cut(&self, peers: impl IntoIterator<Item = usize>, is_cut: bool) {
+        let links = peers.into_iter().flat_map(|peer| [&self.inbound[peer], &self.outbound[peer]]);
+        links.for_each(|link| link.cut(is_cut));
+    }
+
+    /// The simulation also bounds the calls' durations, which depend on this machine's load.
+    async fn require_brief_outage(&self, event: &str, began: Instant) {
+        let calls = self.calls(event).await;
         let late: Vec<_> = calls.failed.iter().filter(|call| call.began > began + OUTAGE_MAX).collect();
-        assert!(late.is_empty(), "{fault:?}: {late:?}");
+        assert!(late.is_empty(), "{event}: {late:?}");
+    }
+
+    /// Starts the victim after writes that take it a minute to receive. Its new clients must be served meanwhile.
+    async fn return_far_behind(&mut self, event: &str, began: Instant) {
+        for n in 0..120 {
+            self.cluster.keys(0, "tenant").put(&format!("missed-{n}"), noise(100_000)).await;
+        }
+        self.inbound.iter().for_each(|link| link.slow_down(Duration::from_micros(5)));
+        self.spawn(VICTIM);
+        self.cluster.wait_ready(VICTIM);
+        self.add_clients(VICTIM).await;
+        sleep(FAULT_DURATION).await;
+        self.require_brief_outage(event, began).await;
+        let readiness = self.cluster.admin(VICTIM).page("/readyz").expect("a response");
+        assert_ne!(readiness.0, 200, "the store has caught up too soon");
+        self.inbound.iter().for_each(|link| link.slow_down(Duration::ZERO));
+    }
+
+    /// Loses the victim, and recovers a keyspace that has had one of its two replicas there.
+    async fn lose_quorum(&mut self) {
+        let create = |n| {
+            let keyspace = format!("fragile-{n}");
+            // The stores' disks may still count as hanging.
+            self.cluster.run_until(0, &["keyspace", "create", &keyspace, "--replicas=2"], |it| it.is_some());
+            keyspace
+        };
+        let is_at_victim = |keyspace: &String| voters(&self.cluster, 0, keyspace).contains(&name(VICTIM));
+        let fragile = (0..20).map(create).find(is_at_victim).expect("a keyspace on the victim");
+        self.cluster.keys(0, &fragile).put("k", "before").await;
+        self.route_around(Some(VICTIM));
+        self.cluster.kill(VICTIM);
+        let (began, lost) = (Instant::now(), format!("--lost={}", name(VICTIM)));
+        let has_code = |plan: Option<&Value>| plan.is_some_and(|plan| plan["confirm"].is_string());
+        let plan = self.cluster.run_until(0, &["recover", "plan", &lost], has_code);
+        self.cluster.cli(0).run(&[
+            "recover",
+            "apply",
+            &lost,
+            "--confirm",
+            plan["confirm"].as_str().expect("a code"),
+        ]);
+        self.cluster.keys(0, &fragile).put("k", "after").await;
+        self.require_brief_outage("a recovery", began).await;
     }
 
     async fn stall_all_disks(&self) {
@@ -261,11 +338,19 @@ async fn clients_of_seven_stores_hardly_notice_the_events_of_another_store() {
     let mut random = Random(std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number")));
     let mut run = Run::start().await;
     run.routine_events().await;
-    let mut faults = vec![Fault::Killed, Fault::Silent, Fault::Isolated, Fault::HangingDisk];
+    let mut faults = vec![
+        Fault::Killed,
+        Fault::Silent,
+        Fault::Isolated,
+        Fault::HangingDisk,
+        Fault::PartlyCutOff,
+        Fault::FarBehind,
+    ];
     while !faults.is_empty() {
         run.fault(faults.swap_remove(random.below(faults.len())), random.below(2) == 0).await;
     }
     run.stall_all_disks().await;
+    run.lose_quorum().await;
     run.fleet.finish().await.unwrap_or_else(|error| panic!("{error}"));
     for (mut client, input) in run.foreign {
         drop(input);

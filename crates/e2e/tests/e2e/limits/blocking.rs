@@ -288,6 +288,24 @@ async fn stalled_forwarded_watches_do_not_block_other_forwarded_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unread_forwarded_responses_hold_bounded_memory() {
+    let (cluster, store, [greedy, other]) = forwarding_store().await;
+    for keyspace in [&greedy, &other] {
+        assert_served(cluster.channel(store).await, keyspace, 1_400_000).await;
+    }
+    let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let (cap, mut client) =
+        (MemoryCap::new(&cluster, store, POOL_CAP_MIB), RawClient::connect(&cluster.endpoint(store)));
+    for _ in 0..20 {
+        (0..50).for_each(|_| client.call("/etcdserverpb.KV/Range", &greedy, &get));
+        client.await_responses();
+    }
+    let read = cluster.kv(store).await.range(addressed(get, &other)).await.expect("another tenant is served");
+    assert_eq!(read.into_inner().kvs[0].value.len(), 1_400_000);
+    cap.check();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn idle_forwarded_streams_do_not_use_up_the_connection_to_another_store() {
     let (cluster, store, [idle, other]) = forwarding_store().await;
     assert_served(cluster.channel(store).await, &idle, 1).await;

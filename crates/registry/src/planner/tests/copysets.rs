@@ -20,7 +20,6 @@ impl World {
         let loads = Vec::from_iter(self.alive.iter().map(|store| self.registry.replicas_on(*store)));
         let sets = self.copysets().len();
         let facts = format!("{sets} sets, {pairs} % of the pairs, peers {peers:?}, loads {loads:?}");
-        println!("{facts}");
         assert!(peers.iter().all(|count| *count >= 3) && pairs <= percent && sets <= 3 * stores, "{facts}");
         if !self.registry.sites.has_zones() {
             let (lowest, highest) =
