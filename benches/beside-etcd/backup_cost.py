@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The cost of a continuous backup of many keyspaces on three stores: requests, lag and the size of the bucket.
+"""The cost of a continuous backup of many keyspaces on three stores: requests, CPU time, lag and the size of the bucket.
 
     ./backup_cost.py
     ./backup_cost.py --keep 30 --seconds 300
@@ -25,7 +25,7 @@ import tempfile
 import time
 
 import servers
-from launcher import S3_CREDENTIALS, free_ports, start_s3
+from launcher import S3_CREDENTIALS, free_ports, start_s3, write_backup_key
 
 STORES = 3
 # Requests in flight, over all stores.
@@ -90,6 +90,7 @@ class Benchmark:
         self.bucket_port = free_ports([0])
         running.enter_context(start_s3(self.directory / "objects", self.bucket_port, "backups"))
         self.proxies = [Proxy(self.bucket_port) for _ in range(STORES)]
+        self.key = f"--encryption-key={write_backup_key(self.directory / 'key')}"
         self.names = [f"t{n}" for n in range(arguments.keyspaces)]
         # The revision and the time of each acknowledged write.
         self.written: dict[str, list[tuple[int, float]]] = {name: [] for name in self.names}
@@ -103,6 +104,7 @@ class Benchmark:
         backups = [[f"--backup-to={bucket_url(listener.sockets[0].getsockname()[1])}"] for listener in listeners]
         keep = self.arguments.keep
         flags = [f"--backup-keep={keep}s", f"--auto-compaction-retention={keep}s"] if keep else []
+        flags += [self.key, *(["--finalize-after=off"] if self.arguments.no_data_keys else [])]
         cluster = servers.start_open("pontoon", self.arguments, flags=flags, flags_of=lambda store: backups[store])
         # The proxies must serve while the stores start.
         self.stores = await asyncio.to_thread(self.running.enter_context, cluster)
@@ -154,7 +156,7 @@ class Benchmark:
         seconds, lags, sizes = self.arguments.seconds, [], list[float]()
         writers = asyncio.gather(*(self.write(worker, 2 * seconds) for worker in range(CONNECTIONS)))
         self.take_requests()
-        start = time.monotonic()
+        start, before = time.monotonic(), servers.Usage.of(self.stores.processes)
         while (elapsed := time.monotonic() - start) < seconds:
             if writers.done():
                 writers.result()
@@ -162,13 +164,15 @@ class Benchmark:
                 sizes.append(self.bucket_mib())
             lags.append(await self.lag())
             await asyncio.sleep(0.25)
-        killed = time.monotonic()
+        used, killed = servers.Usage.of(self.stores.processes).since(before), time.monotonic()
         writers.cancel()
         self.stores.stop(kill=True)
         await asyncio.gather(writers, return_exceptions=True)
         writes = sum(at > start for acknowledged in self.written.values() for _, at in acknowledged)
         requests = self.take_requests()
         print(f"writes/s: {writes / elapsed:.0f}")
+        of_backup = sum(nanoseconds for (name, _), nanoseconds in used.threads.items() if name.startswith("backup")) / 1e3
+        print(f"CPU time per write: {used.cpu_us / writes:.0f} µs, of which the backup's threads take {of_backup / writes:.1f} µs")
         for kind in sorted(set[str]().union(*requests)):
             print(f"{kind}/s of each store:", *(f"{counts[kind] / elapsed:.2f}" for counts in requests))
         print(f"reported lag: median {sorted(lags)[len(lags) // 2]:.2f} s, maximum {max(lags):.2f} s")
@@ -183,7 +187,7 @@ class Benchmark:
         await self.until_backed_up()
         killed = await self.measure_load()
 
-        groups = json.loads(await self.pontoon("backup", "list", bucket_url(self.bucket_port)))["groups"]
+        groups = json.loads(await self.pontoon("backup", "list", bucket_url(self.bucket_port), self.key))["groups"]
         reached = {group["name"]: group["ranges"][-1]["last_revision"] for group in groups if group["ranges"]}
         lost = [at for name, writes in self.written.items() for revision, at in writes if revision > reached[name]]
         print(f"age of the oldest write that the bucket lacks at the kill: {killed - min(lost, default=killed):.2f} s", flush=True)
@@ -204,6 +208,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=60, help="the duration of the load")
     parser.add_argument("--value-size", type=int, default=256, metavar="BYTES")
     parser.add_argument("--keep", type=int, metavar="SECONDS", help="the stores' --backup-keep")
+    parser.add_argument("--no-data-keys", action="store_true", help="keep the format of release 0.4, by not finalizing the cluster")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as running:
         asyncio.run(Benchmark(arguments, running).run())
