@@ -13,8 +13,9 @@ use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
 use pontoon_cluster::internal::{HistoryCheck, KeyRefused, Restorable, Starts, WorkKind, silent_keyspaces};
 use pontoon_cluster::{dormant, maintenance, now_ms, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
+use pontoon_gateway::internal::recent_costs;
 use pontoon_gateway::recent::{RecentStats, millis};
-use pontoon_gateway::{Caller, Tls, files};
+use pontoon_gateway::{AuditLog, Caller, Tls, files};
 use pontoon_kv::{DiskUsage, Keyspace, Limits};
 use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{
@@ -60,9 +61,10 @@ pub struct HealthFacts {
     pub(crate) data_dir: PathBuf,
     tls: Tls,
     pub(crate) limits: Limits,
-    lately: Arc<RecentStats>,
+    pub(crate) lately: Arc<RecentStats>,
+    pub(crate) audit_log: Option<Arc<AuditLog>>,
     settings: Vec<api::StoreSetting>,
-    starts: Starts,
+    pub(crate) starts: Starts,
     metrics: Option<MetricsPage>,
     recent_log: fn() -> String,
     restorable: Restorable,
@@ -79,6 +81,7 @@ impl HealthFacts {
             tls,
             limits,
             lately,
+            audit_log: None,
             settings: Vec::new(),
             starts: Starts::default(),
             metrics: None,
@@ -97,6 +100,13 @@ impl HealthFacts {
         recent_log: fn() -> String,
     ) -> Self {
         Self { settings, metrics: Some(metrics), recent_log, ..self }
+    }
+
+    /// Adds the audit log, which also stores the timeline.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_audit_log(self, audit_log: Arc<AuditLog>) -> Self {
+        Self { audit_log: Some(audit_log), ..self }
     }
 
     /// Adds the store's recent starts to its reports.
@@ -162,8 +172,12 @@ impl AdminService {
             name => Some(self.group_named(caller, name).await?.0),
         };
         let answer = self.collect_health(named, request).await;
-        let mut answer = if is_owner { owners::health(answer) } else { answer };
         let registry = self.registry();
+        let tenant = named
+            .and_then(|group| registry.group(group))
+            .map(|it| Tenants(&registry).parent(it).unwrap_or(it));
+        let seen = tenant.filter(|tenant| Caller::sees(caller, tenant)).map(|tenant| tenant.group);
+        let mut answer = if is_owner { owners::health(answer, seen) } else { answer };
         if let Some(record) = named.and_then(|group| registry.group(group)) {
             let shards = Tenants(&registry).shards(record).into_iter();
             answer.shards = shards.filter(|it| Caller::sees(caller, it)).map(|it| it.name.clone()).collect();
@@ -179,7 +193,7 @@ impl AdminService {
     }
 
     /// Collects and merges the reports of all stores.
-    async fn collect_health(
+    pub(crate) async fn collect_health(
         &self,
         named: Option<GroupId>,
         request: &api::HealthRequest,
@@ -325,6 +339,8 @@ impl AdminService {
         let is_live =
             |it: &Arc<Keyspace>| registry.group(it.group()).is_some_and(|record| record.retired.is_none());
         let fenced = self.engine.keyspaces().into_iter().filter(|it| it.fence().is_some() && is_live(it));
+        let (unwritten_audit_records, audit_log_error) =
+            self.health.audit_log.as_ref().map(|it| it.unwritten()).unwrap_or_default();
         let (moved, fenced): (Vec<_>, Vec<_>) = fenced.partition(|it| it.move_state().finished);
         api::StoreHealth {
             name: backup.name,
@@ -364,6 +380,8 @@ impl AdminService {
             traffic: lately.traffic(&registry, named),
             clients: lately.clients(&registry, named),
             cpu: lately.cpu(),
+            costs: Some(recent_costs(&self.engine, &self.directory, &registry, named)),
+            symptoms: Some(api::Symptoms { unwritten_audit_records, audit_log_error, ..lately.symptoms() }),
             round_trips_us: round_trips
                 .into_iter()
                 .map(|(peer, time)| (peer.0, time.as_micros() as u64))
@@ -410,6 +428,7 @@ impl AdminService {
             behind_ms: millis(work.behind),
             trouble: work.trouble,
             key_refused: kind == WorkKind::Archive && self.engine.works().details::<KeyRefused>().is_some(),
+            url: history.as_ref().map(CurrentHistory::root_url).unwrap_or_default(),
             key: history.as_ref().and_then(CurrentHistory::key_id).unwrap_or_default(),
         });
         reported.collect()

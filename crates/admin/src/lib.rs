@@ -59,12 +59,15 @@ mod remote;
 mod staleness;
 mod status;
 mod tenants;
+mod timeline;
 
-#[doc(hidden)]
 pub use connections::with_connections;
 pub use health::HealthFacts;
 use in_force::Effects;
 use remote::{Position, Positions};
+#[doc(hidden)]
+#[doc(hidden)]
+pub use timeline::observe;
 
 /// The timeout for a leadership change, or for a new keyspace to become ready.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -263,6 +266,7 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(OperatorsServer::new(admin.clone()))
         .add_service(PlacementServer::new(admin.clone()))
         .add_service(api::disaster_recovery_server::DisasterRecoveryServer::new(admin.clone()))
+        .add_service(api::timeline_server::TimelineServer::new(admin.clone()))
         .add_service(api::purges_server::PurgesServer::new(admin.clone()))
         .add_service(api::quorum_recovery_server::QuorumRecoveryServer::new(admin.clone()))
         .add_service(api::store_maintenance_server::StoreMaintenanceServer::new(admin.clone()))

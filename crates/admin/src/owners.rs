@@ -19,7 +19,11 @@ pub(crate) fn whole_cluster() -> Status {
 }
 
 /// Reduces a store's report to the fields that help to diagnose one keyspace on it.
-fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::StoreHealth {
+fn report(report: api::StoreHealth, stores: &[u64], group_id: u64, tenant: Option<u64>) -> api::StoreHealth {
+    let costs = report.costs.map(|mut costs| {
+        costs.tenants.retain(|cost| Some(cost.tenant_id) == tenant);
+        api::Costs { cpu_us: 0, ..costs }
+    });
     let mut latencies = report.latencies;
     let own_queue = pontoon_cluster::diagnosis::Explanation::queue_latency_name(group_id);
     latencies.retain(|latency| ["sync", "apply", &own_queue].contains(&latency.what.as_str()));
@@ -44,16 +48,18 @@ fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::Store
         clients,
         round_trips_us,
         cpu: report.cpu,
+        costs,
         ..Default::default()
     }
 }
 
 /// Filters a health response about one group for that group's owner: removes everything that does not concern
-/// the group.
-pub(crate) fn health(answer: api::HealthResponse) -> api::HealthResponse {
+/// the group. `tenant` is the id of the account that the owner may see.
+pub(crate) fn health(answer: api::HealthResponse, tenant: Option<u64>) -> api::HealthResponse {
     let group = answer.group.unwrap_or_default();
     let holds = |store: u64| group.stores.contains(&store);
-    let reports = answer.reports.into_iter().map(|reported| report(reported, &group.stores, group.group_id));
+    let reports =
+        answer.reports.into_iter().map(|reported| report(reported, &group.stores, group.group_id, tenant));
     // A store without a replica has seen the requests that it has forwarded or refused.
     let reports = reports.filter(|it| holds(it.store) || !it.traffic.is_empty() || !it.clients.is_empty());
     api::HealthResponse {
@@ -87,6 +93,14 @@ mod tests {
                 keyspace_id: 8,
                 ..Default::default()
             }],
+            costs: Some(api::Costs {
+                tenants: vec![api::TenantCost {
+                    tenant: "theirs".into(),
+                    tenant_id: 8,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }),
             unreached: vec![2, 9],
             latencies: ["write", "sync"]
                 .map(|what| api::Latency { what: what.into(), ..Default::default() })
@@ -102,7 +116,7 @@ mod tests {
             group: Some(api::GroupHealth { group: "own".into(), stores: vec![1, 2], ..Default::default() }),
             ..Default::default()
         };
-        let heard = health(whole);
+        let heard = health(whole, Some(0));
         assert!(!format!("{heard:?}").contains("theirs"), "{heard:#?}");
         assert_eq!((heard.keyspaces, heard.stores.len(), heard.reports.len()), (0, 2, 1));
         assert_eq!((heard.stores[0].replicas, &heard.reports[0].unreached[..]), (0, &[2][..]));

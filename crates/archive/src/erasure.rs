@@ -208,6 +208,13 @@ impl CurrentHistory {
         self.0.key_id()
     }
 
+    /// The URL of the backup that has this history, with the options that locate its bucket.
+    #[must_use]
+    pub fn root_url(&self) -> String {
+        let place = self.0.place().to_string();
+        format!("{}{}", place.rsplit_once('/').map_or(&*place, |(root, _)| root), self.0.place().options())
+    }
+
     /// Looks up a group that the registry no longer has.
     ///
     /// # Errors

@@ -100,6 +100,28 @@ impl BucketUrl {
 }
 
 /// Formats the location as a URL, without the settings in its query string.
+impl BucketUrl {
+    /// Returns the options as the query of a URL, with its `?`; empty without options.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn options(&self) -> String {
+        let addressing = match self.addressing {
+            Addressing::Auto => None,
+            Addressing::Path => Some("path"),
+            Addressing::Virtual => Some("virtual"),
+        };
+        let options = [
+            ("endpoint", self.endpoint.as_deref()),
+            ("region", self.region.as_deref()),
+            ("addressing", addressing),
+            ("sse", self.sse),
+            ("sse-kms-key", self.sse_kms_key.as_deref()),
+        ];
+        let given = options.into_iter().filter_map(|(name, value)| Some(format!("&{name}={}", value?)));
+        given.collect::<String>().replacen('&', "?", 1)
+    }
+}
+
 impl fmt::Display for BucketUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.service {

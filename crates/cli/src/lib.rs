@@ -40,6 +40,7 @@ mod debug;
 mod dev;
 mod erase;
 mod etcd;
+mod events;
 mod export;
 mod group;
 mod import;
@@ -317,6 +318,8 @@ enum Tool {
     /// Manage operators (admin API users) and their tokens
     #[command(subcommand)]
     Operator(access::operator::OperatorCommand),
+    /// Show what has happened: outages, problems, elections, moves, changes and large deletions
+    Events(events::EventsArgs),
     /// Show the audit log
     Audit(access::audit::AuditArgs),
     /// Transfer a group's leadership to another store
@@ -329,7 +332,7 @@ enum Tool {
     SetBacklogThreshold(tuning::backlog::BacklogArgs),
     /// Change a store's flow control until it restarts
     SetFlowControl(tuning::flow::FlowArgs),
-    /// Monitor stores, latency and the busiest keyspaces
+    /// Monitor stores, latency and the most expensive tenants
     Top(top::TopArgs),
     /// Change a store's log filter until it restarts
     LogLevel(tuning::log_level::LogLevelArgs),
@@ -588,6 +591,7 @@ fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
         Tool::Keyspace(command) => online(keyspace::run(command, global)),
         Tool::Log(command) => online(log::run(command, global)),
         Tool::Operator(command) => online(access::operator::run(command, global)),
+        Tool::Events(args) => online(events::run(args, global)),
         Tool::Audit(args) => online(access::audit::run(args, global)),
         Tool::TransferLeadership(args) => online(tuning::leadership::transfer(args, global)),
         Tool::TakeLeadership(args) => online(tuning::leadership::take(args, global)),

@@ -10,6 +10,7 @@ use clap::{Args, ValueEnum};
 use pontoon_cluster::BuildInfo;
 use pontoon_cluster::diagnosis::{Problem, Severity, Verdict, is_healthy};
 use pontoon_cluster::internal::Evidence;
+use pontoon_cluster::internal::{TenantRates, tenant_rates};
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
     ClusterStatus, GroupKind, GroupStatus, GroupSummary, HealthRequest, ScrubPass, StateSize, StatusRequest,
@@ -205,6 +206,11 @@ struct ClusterDocument {
     /// The lag of a standby cluster; absent on any other.
     #[serde(skip_serializing_if = "Option::is_none")]
     standby: Option<backup::StandbyStatus>,
+    /// The numbers of keyspaces that have no quorum, and that lack a replica. The second includes the first.
+    unavailable: u64,
+    under_replicated: u64,
+    /// The most expensive tenants first.
+    tenants: Vec<TenantRates>,
     #[serde(flatten)]
     verdict: VerdictDocument,
 }
@@ -261,6 +267,9 @@ impl ClusterDocument {
             troubles: status.troubles,
             backup: None,
             standby: None,
+            unavailable: 0,
+            under_replicated: 0,
+            tenants: Vec::new(),
         }
     }
 }
@@ -327,9 +336,19 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         })?;
     } else if args.wide || args.wanted.is_some() || global.output == OutputFormat::Json {
         let mut status = cluster_status(global).await?;
+        // The verdict and the stores' states must be of the same moment.
+        for store in &mut status.stores {
+            store.alive =
+                health.stores.iter().find(|it| it.store == store.store).map_or(store.alive, |it| it.alive);
+        }
         args.wanted.keep(&mut status)?;
         let mut document = ClusterDocument::new(status, verdict);
         document.cluster_version.clone_from(&health.cluster_version);
+        let replication = health.replication.clone().unwrap_or_default();
+        [document.unavailable, document.under_replicated] =
+            [replication.unavailable, replication.under_replicated]
+                .map(|sample| sample.map_or(0, |it| it.count));
+        document.tenants = tenant_rates(&health);
         document.backup = backup::BackupStatus::new(&health);
         document.standby = backup::StandbyStatus::new(&health);
         for store in &mut document.stores {

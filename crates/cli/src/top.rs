@@ -1,4 +1,4 @@
-//! `pontoon top`: a live view of the stores, the contacted store's links, and the busiest groups.
+//! `pontoon top`: a live view of the stores, the contacted store's links, and the most expensive tenants.
 //!
 //! On a terminal it redraws the screen with basic ANSI sequences and reads the keyboard. Otherwise it takes two samples, prints
 //! one page of text or one JSON document, and exits.
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use pontoon_cluster::diagnosis::{Explanation, problems};
+use pontoon_cluster::internal::{TenantRates, tenant_rates};
 use pontoon_proto::v1::status_response;
 use pontoon_proto::v1::{
     ClusterStatus, Connection, ConnectionDirection, ConnectionLane, HealthResponse, IdentityRequest,
@@ -109,20 +110,32 @@ struct GroupRow {
     entries_per_second: Option<f64>,
     /// The p99 of the wait in the fair queue, on the store where it is highest; absent if no request waited.
     queue_wait_p99_us: Option<u64>,
+    /// The account of the group with its shards; absent for a shard, and for a tenant that is idle or among the cheapest.
+    cost: Option<TenantRates>,
 }
 
+/// The titles of [`GroupRow::cells`].
+const GROUP_COLUMNS: [&str; 9] =
+    ["group", "cpu>", "calls/s>", "in/s>", "out/s>", "events/s>", "writes/s>", "queue p99>", "leader"];
+
 impl GroupRow {
+    fn cpu_cores(&self) -> f64 {
+        self.cost.as_ref().map_or(0.0, |cost| cost.cpu_cores)
+    }
+
     /// Returns the cells of the group's table row.
-    fn cells(&self) -> [String; 8] {
+    fn cells(&self) -> [String; 9] {
+        let cost = |show: fn(&TenantRates) -> String| or_dash(self.cost.as_ref().map(show));
         [
             self.group.clone(),
-            self.kind.to_owned(),
-            or_dash(self.leader.as_ref()),
-            self.entries_per_second.map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}")),
+            cost(TenantRates::cpu),
+            cost(|it| format!("{:.0}", it.calls_per_second)),
+            cost(|it| size(it.received_bytes_per_second as u64)),
+            cost(|it| size(it.sent_bytes_per_second as u64)),
+            cost(|it| format!("{:.0}", it.watch_events_per_second)),
+            or_dash(self.entries_per_second.map(|rate| format!("{rate:.0}"))),
             micros(self.queue_wait_p99_us.unwrap_or(0)),
-            or_dash(self.applied),
-            self.term.to_string(),
-            self.replicas.to_string(),
+            or_dash(self.leader.as_ref()),
         ]
     }
 }
@@ -135,7 +148,9 @@ struct Page {
     seconds: f64,
     stores: Vec<StoreRow>,
     links: Vec<LinkRow>,
-    /// The busiest groups first, up to the requested number.
+    /// The most expensive tenants first, up to the requested number.
+    tenants: Vec<TenantRates>,
+    /// The groups in the same order.
     groups: Vec<GroupRow>,
     groups_total: usize,
     /// The number of groups without a leader, according to the contacted store.
@@ -190,6 +205,8 @@ fn page(before: &Sample, now: &Sample, health: &HealthResponse, asked: &str, row
     let applied: BTreeMap<_, _> =
         before.status.groups.iter().filter_map(|g| Some((g.group_id, g.applied?))).collect();
     let names: BTreeMap<_, _> = now.status.stores.iter().map(|s| (s.store, s.name.clone())).collect();
+    let tenants = tenant_rates(health);
+    let costs: BTreeMap<_, _> = tenants.iter().map(|cost| (&cost.tenant, cost)).collect();
     let mut groups: Vec<_> = now
         .status
         .groups
@@ -208,14 +225,15 @@ fn page(before: &Sample, now: &Sample, health: &HealthResponse, asked: &str, row
                 // A recreated replica's applied index can be lower than in the previous sample.
                 .map(|(now, before)| now.saturating_sub(*before) as f64 / seconds),
             queue_wait_p99_us: p99s.get(Explanation::queue_latency_name(g.group_id).as_str()).copied(),
+            cost: costs.get(&g.group).copied().cloned(),
         })
         .collect();
     let rate = |g: &GroupRow| g.entries_per_second.unwrap_or(0.0);
-    // Groups are ranked by entries applied per second, which is zero for a keyspace that is busy with reads
-    // only. So among equals, put first those whose requests wait in the fair queue.
-    let queues = |g: &GroupRow| g.queue_wait_p99_us.is_some();
     groups.sort_by(|a, b| {
-        rate(b).total_cmp(&rate(a)).then_with(|| (queues(b), a.group_id).cmp(&(queues(a), b.group_id)))
+        b.cpu_cores()
+            .total_cmp(&a.cpu_cores())
+            .then(rate(b).total_cmp(&rate(a)))
+            .then(a.group_id.cmp(&b.group_id))
     });
     let stores = now.status.stores.iter().map(|s| StoreRow {
         store: Hex(s.store),
@@ -232,6 +250,7 @@ fn page(before: &Sample, now: &Sample, health: &HealthResponse, asked: &str, row
         seconds,
         stores: stores.collect(),
         links: links(&now.status.connections, &names),
+        tenants: tenants.into_iter().take(rows).collect(),
         groups_total: groups.len(),
         without_leader: now.status.groups.iter().filter(|g| is_leaderless(g, &now.status.stores)).count(),
         entries_per_second: groups.iter().map(rate).sum(),
@@ -303,8 +322,7 @@ fn text(page: &Page) -> String {
         let _ = writeln!(out, "{}\n", table(&header, links));
     }
     let groups = page.groups.iter().map(GroupRow::cells);
-    let header = ["group", "kind", "leader", "entries/s>", "queue p99>", "applied>", "term>", "replicas>"];
-    out.push_str(&table(&header, groups));
+    out.push_str(&table(&GROUP_COLUMNS, groups));
     if page.groups_total > page.groups.len() {
         let _ = write!(out, "\n... and {} more", page.groups_total - page.groups.len());
     }
@@ -331,8 +349,7 @@ pub(crate) async fn run(args: TopArgs, global: &Global) -> anyhow::Result<()> {
     let before = fetch_sample(global).await?;
     tokio::time::sleep(args.interval).await;
     if !std::io::stdout().is_terminal() || global.output == OutputFormat::Json {
-        // The health reports supply the last minute's queue waits. If they are unavailable, that column stays
-        // empty.
+        // Without the health reports, the columns of the costs and the queue waits stay empty.
         let (now, health) = tokio::join!(fetch_sample(global), health(global, ""));
         return global
             .output

@@ -25,6 +25,8 @@
 //! | `diagnosis/clients.rs` | clients that are locked out, and unauthenticated callers |
 //! | `diagnosis/silence.rs` | tenants whose requests have stopped |
 //! | `diagnosis/slowness.rs` | where the time of slow requests goes |
+//! | `diagnosis/symptoms.rs` | recurring pauses, bad links, and calls that wait or fail |
+//! | `diagnosis/costs.rs` | what each tenant costs |
 //! | `diagnosis/settings.rs` | settings that differ among the stores, and the lack of a backup |
 //! | `diagnosis/explain.rs` | why one keyspace takes no writes, or is slow |
 
@@ -38,6 +40,7 @@ use self::facts::Facts;
 mod capacity;
 mod causes;
 mod clients;
+pub(crate) mod costs;
 mod damage;
 pub(crate) mod evidence;
 mod explain;
@@ -56,6 +59,7 @@ pub(crate) mod silence;
 mod slowness;
 mod standby;
 mod stores;
+mod symptoms;
 mod traffic;
 pub(crate) mod trust;
 
@@ -158,6 +162,7 @@ impl Verdict {
         shards::diagnose(health, &mut verdict.cluster);
         settings::diagnose(&facts, &mut verdict.cluster);
         trust::diagnose(&facts, &mut verdict.cluster);
+        symptoms::diagnose(&facts, &mut verdict.cluster);
         verdict.tenants.extend(traffic::diagnose(&facts, &verdict.all()));
         maintenance::diagnose(&facts, &mut verdict.cluster);
         clients::diagnose(health, &mut verdict.cluster);

@@ -50,6 +50,7 @@ mod restorable;
 pub mod runtime;
 mod startup;
 mod supervision;
+mod timeline;
 #[doc(hidden)]
 pub mod upgrade;
 mod work_kind;

@@ -42,6 +42,7 @@ const ASSETS: &[Asset] = assets! {
     "js/settings.js" "text/javascript; charset=utf-8"
     "js/pages/audit.js" "text/javascript; charset=utf-8"
     "js/pages/backups.js" "text/javascript; charset=utf-8"
+    "js/pages/events.js" "text/javascript; charset=utf-8"
     "js/pages/history.js" "text/javascript; charset=utf-8"
     "js/pages/keys.js" "text/javascript; charset=utf-8"
     "js/pages/keyspace.js" "text/javascript; charset=utf-8"

@@ -33,6 +33,7 @@ mod audit;
 mod certificates;
 mod deleted;
 mod drain;
+mod events;
 mod inspect;
 mod keys;
 mod keyspace;
@@ -151,6 +152,7 @@ impl Console {
             .route("/deleted", get(deleted::deleted))
             .route("/tenants", get(tenants::tenants))
             .route("/audit", get(audit::audit))
+            .route("/events", get(events::events))
             .route("/operators", get(operators::list))
             .route("/token/revoke", post(operators::revoke))
             .route("/keys", get(keys::list))

@@ -1,6 +1,5 @@
 //! The table of all keyspaces. The store searches, sorts and paginates it, so the browser receives only one page.
 
-use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,6 +18,8 @@ const CALLERS_MAX: usize = 8;
 pub(crate) struct Row {
     pub(crate) name: String,
     pub(crate) id: u64,
+    /// The name of the keyspace whose shard this is.
+    pub(crate) shard_of: Option<String>,
     /// The stores that hold its replicas.
     pub(crate) replicas: Vec<u64>,
     pub(crate) replicas_wanted: u32,
@@ -32,6 +33,13 @@ pub(crate) struct Row {
     /// The name of the tenant's most severe problem, if it has one.
     pub(crate) trouble: Option<&'static str>,
     commit: u64,
+}
+
+impl Row {
+    /// Returns the name under which the keyspace is listed: its parent's if it is a shard.
+    fn tenant(&self) -> &str {
+        self.shard_of.as_ref().unwrap_or(&self.name)
+    }
 }
 
 /// A snapshot of all keyspaces, sorted by name.
@@ -71,10 +79,11 @@ impl Table {
             .map(|r| (r.id, r.commit))
             .collect();
         let rows = keyspaces.into_iter().map(|keyspace| {
-            let Keyspace { name, id, replicas, replicas_wanted, closed, .. } = keyspace;
+            let Keyspace { name, id, replicas, replicas_wanted, closed, settings, .. } = keyspace;
             let mut row = Row {
                 name,
                 id,
+                shard_of: settings.map(|it| it.shard_of).filter(|parent| !parent.is_empty()),
                 replicas,
                 replicas_wanted,
                 closed,
@@ -161,22 +170,19 @@ pub(crate) fn find<'a>(
     };
     let mut found: Vec<_> = (0..rows.len()).filter(|at| fits(&rows[*at])).collect();
     let order = |a: &Row, b: &Row| match wanted.by {
-        SortColumn::Name => Ordering::Equal,
+        SortColumn::Name => a.tenant().cmp(b.tenant()),
         SortColumn::State => severity(b).cmp(&severity(a)),
         SortColumn::Leader => a.leader.map(&leader).cmp(&b.leader.map(&leader)),
         SortColumn::Rate => a.rate.unwrap_or(-1.0).total_cmp(&b.rate.unwrap_or(-1.0)),
         SortColumn::Size => a.size.cmp(&b.size),
     };
-    if wanted.by == SortColumn::Name {
-        if wanted.down {
-            found.sort_unstable_by_key(|at| Reverse(*at));
-        }
-        return found;
-    }
     // The sort is stable, so ties stay in name order.
     found.sort_by(|a, b| {
         let order = order(&rows[*a], &rows[*b]);
-        if wanted.down { order.reverse() } else { order }
+        let order = if wanted.down { order.reverse() } else { order };
+        // In either direction of the names, a keyspace precedes its shards.
+        let is_shard = |at: &usize| wanted.by == SortColumn::Name && rows[*at].shard_of.is_some();
+        order.then(is_shard(a).cmp(&is_shard(b)))
     });
     found
 }

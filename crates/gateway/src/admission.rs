@@ -20,10 +20,11 @@ pub(crate) mod sending;
 pub(crate) mod slots;
 
 use std::cell::Cell;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use pontoon_flow::tenant_pool::Holder;
+use pontoon_kv::internal::{Accounts, OpenConnection};
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::EvictionHandle;
 use tokio::task::futures::TaskLocalFuture;
@@ -33,6 +34,7 @@ pub(crate) use pontoon_kv::Pool;
 pub(crate) use pools::Pools;
 
 use crate::sender::Sender;
+use crate::tenancy::bill::Bill;
 use connections::Slot;
 
 /// Requests and responses up to this size are not charged to the memory pools. The limit on concurrent
@@ -69,6 +71,12 @@ pub(crate) struct Account {
     pub(crate) pools: Arc<Pools>,
     tenant: AtomicU64,
     sender: OnceLock<Sender>,
+    /// The bill of a request, once it is routed to a keyspace.
+    bill: OnceLock<Bill>,
+    /// The place of a connection among those of the first keyspace that it has called.
+    counted: OnceLock<OpenConnection>,
+    /// Whether the request's size, class or tenant explains a delay.
+    is_excused: AtomicBool,
     /// The account of the connection, if this is the account of a request.
     parent: Option<Arc<Self>>,
     /// The connection's eviction state, if its listener may evict it to make room for a new one.
@@ -83,6 +91,9 @@ impl Account {
             pools,
             tenant: Tenant::UNASSIGNED.0.into(),
             sender: OnceLock::new(),
+            bill: OnceLock::new(),
+            counted: OnceLock::new(),
+            is_excused: AtomicBool::new(false),
             parent: None,
             slot: None,
         }
@@ -152,6 +163,23 @@ impl Account {
         (id < Tenant::PROBES.0).then_some(GroupId(id))
     }
 
+    /// Bills the request, and its connection if that is new, to the request's keyspace.
+    pub(crate) fn open_bill(&self, accounts: &Accounts, is_forwarded: bool) -> Option<&Bill> {
+        let account = accounts.of(self.keyspace()?);
+        if let Some(connection) = self.parent.as_ref().filter(|_| !is_forwarded) {
+            connection.counted.get_or_init(|| account.connect());
+        }
+        Some(self.bill.get_or_init(|| Bill::open(account, is_forwarded)))
+    }
+
+    pub(crate) fn bill(&self) -> Option<&Bill> {
+        self.bill.get()
+    }
+
+    pub(crate) fn is_excused(&self) -> bool {
+        self.is_excused.load(Relaxed)
+    }
+
     pub(crate) fn set_sender(&self, sender: Sender) {
         let _ = self.sender.set(sender);
     }
@@ -219,6 +247,11 @@ pub(crate) fn scope<F: Future>(
 ) -> TaskLocalFuture<Scope, TaskLocalFuture<u64, F>> {
     let request = pontoon_kv::on_connection(account.connection, request);
     CURRENT.scope(Scope { account, retained: Cell::new(None) }, request)
+}
+
+/// Records that the running request's size, class or tenant explains its delay, which then says nothing about the cluster.
+pub(crate) fn excuse_delay() {
+    let _ = CURRENT.try_with(|scope| scope.account.is_excused.store(true, Relaxed));
 }
 
 /// Keeps a charge against a pool until the running request's [`scope`] ends. Outside a scope the charge is

@@ -54,6 +54,7 @@ mod probes;
 mod process;
 mod replication;
 mod space;
+mod tenants;
 
 pub(crate) use keyspace::KeyspaceEndpoint;
 pub use latency::Measured;
@@ -91,6 +92,12 @@ pub fn routes(
         registry,
         stages,
     };
+    let mut accounts = Registry::with_prefix("pontoon");
+    accounts.register_collector(Box::new(tenants::TenantMetrics {
+        engine: engine.clone(),
+        directory: Arc::clone(&directory),
+        registry: exposure.registry(),
+    }));
     let ours = metrics.sub_registry_with_prefix("pontoon");
     ours.register_collector(Box::new(KeyspaceMetrics { engine: engine.clone(), upkeep }));
     ours.register_collector(Box::new(LimitMetrics {
@@ -120,7 +127,7 @@ pub fn routes(
         measured.requests.clone(),
     )));
     ours.register_collector(Box::new(measured));
-    let shared = Arc::new(HealthState { node, engine, metrics });
+    let shared = Arc::new(HealthState { node, engine, metrics, accounts });
     Router::new()
         .route("/metrics", get(metrics_page))
         .route("/health", get(health))
@@ -210,11 +217,20 @@ struct HealthState {
     node: Node,
     engine: Engine,
     metrics: Registry,
+    accounts: Registry,
 }
 
-async fn metrics_page(State(state): State<Arc<HealthState>>) -> Response {
+async fn metrics_page(State(state): State<Arc<HealthState>>, uri: http::Uri) -> Response {
+    let metrics = match uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("of=")) {
+        None => &state.metrics,
+        Some("tenants") => &state.accounts,
+        Some(_) => {
+            return (StatusCode::BAD_REQUEST, "the only value of the parameter `of` is `tenants`\n")
+                .into_response();
+        }
+    };
     let mut page = String::new();
-    match text::encode(&mut page, &state.metrics) {
+    match text::encode(&mut page, metrics) {
         Ok(()) => ([(header::CONTENT_TYPE, OPENMETRICS)], page).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }

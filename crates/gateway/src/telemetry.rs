@@ -8,6 +8,7 @@
 //! | `telemetry/outcomes.rs` | each keyspace's recent requests, latency and failures by cause |
 //! | `telemetry/latency.rs` | latency histograms by method and work class |
 //! | `telemetry/recent.rs` | statistics of the last minute |
+//! | `telemetry/symptoms.rs` | slow and failed calls, pauses, and the state of the links |
 //! | `telemetry/traces.rs` | request ids and trace export |
 
 pub(crate) mod calls;
@@ -16,4 +17,5 @@ mod cpu;
 pub(crate) mod latency;
 pub(crate) mod outcomes;
 pub mod recent;
+pub(crate) mod symptoms;
 pub(crate) mod traces;

@@ -13,7 +13,10 @@
 //! | `tenancy/work_class.rs` | reads a request's work class: regular or elastic |
 
 mod admitter;
+pub(crate) mod bill;
 mod cost;
+pub(crate) mod costs;
+mod counted;
 pub(crate) mod distributed_limits;
 mod queue;
 pub(crate) mod rate_limits;

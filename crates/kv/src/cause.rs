@@ -40,6 +40,8 @@ pub enum FailureCause {
     Deadline,
     /// The client spoke plaintext to a TLS listener.
     Plaintext,
+    /// A TLS handshake failed for another reason, such as its versions, or a protocol that is neither TLS nor HTTP.
+    Handshake,
 }
 
 impl FailureCause {
@@ -61,6 +63,7 @@ impl FailureCause {
         Self::Internal,
         Self::Deadline,
         Self::Plaintext,
+        Self::Handshake,
     ];
 
     /// Returns the cause's name in health reports and metrics.
@@ -83,6 +86,7 @@ impl FailureCause {
             Self::Internal => "internal",
             Self::Deadline => "deadline",
             Self::Plaintext => "plaintext",
+            Self::Handshake => "handshake",
         }
     }
 

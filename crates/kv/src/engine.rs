@@ -348,6 +348,13 @@ impl Engine {
         &self.tables().works
     }
 
+    /// The accounts of the keyspaces and logs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn accounts(&self) -> &Arc<crate::accounts::Accounts> {
+        &self.tables().accounts
+    }
+
     pub(crate) fn tables(&self) -> &Arc<Tables> {
         &self.0.tables
     }

@@ -66,6 +66,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod access;
+mod accounts;
 pub mod archive;
 mod auth;
 mod cause;
@@ -113,6 +114,7 @@ pub mod internal {
     }
 
     pub use crate::access::{AccessGate, Authorization, Authorizer, barrier as access_barrier};
+    pub use crate::accounts::{Account, Accounts, Item, LargeDeletion, OpenConnection, Usage, write_price};
     pub use crate::archive::gate::{FenceGate, Held};
     pub use crate::command::{RECOVERY_RAISE, recovery_raise};
     pub use crate::consensus::propose_status;

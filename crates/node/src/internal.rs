@@ -50,6 +50,12 @@ pub fn is_alert(node: &Node) -> bool {
     node.alerts().is_raised()
 }
 
+/// Counts the elections that the node has won, other than the first of each group.
+#[must_use]
+pub fn elections_won(node: &Node) -> u64 {
+    node.activity().elections_won.load(std::sync::atomic::Ordering::Relaxed)
+}
+
 /// Returns whether failure injection has stopped the node's RPC, so that it must not forward the calls to its replicas either.
 #[must_use]
 pub fn has_stopped_rpc(node: &Node) -> bool {

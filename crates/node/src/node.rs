@@ -219,6 +219,10 @@ impl Node {
         ReplicaHealth { store: self.health_of(store), condition }
     }
 
+    pub(crate) fn activity(&self) -> &Activity {
+        &self.inner.activity
+    }
+
     pub(crate) fn suspects(&self) -> &Suspects {
         &self.inner.suspects
     }

@@ -168,7 +168,7 @@ impl RunningStore {
         let (runtime, config) = (&self.runtime, &self.config);
         let (node, engine, directory) = (&runtime.node, &runtime.engine, Arc::clone(&runtime.directory));
         let upkeep = Arc::new(MaintenanceStats::default());
-        let times = RequestTimes::with_fair_queue(FairQueue::new(config.fair_queueing));
+        let times = RequestTimes::with_fair_queue(FairQueue::new(config.fair_queueing)).billed_to(engine);
         let lately = RecentStats::new(node.clone(), times.clone());
         runtime.background(Arc::clone(&lately).watch_with(Arc::clone(&directory)));
         let measured = Measured {
@@ -199,7 +199,8 @@ impl RunningStore {
         .with_standby(config.standby.is_some());
         let etcd = runtime.serve_keyspaces(consensus, upkeep);
         let facts = HealthFacts::new(config.data_dir.clone(), config.limits, tls.clone(), lately)
-            .with_starts(self.starts.clone());
+            .with_starts(self.starts.clone())
+            .with_audit_log(Arc::clone(&self.audit_log));
         let admin = AdminService {
             node: node.clone(),
             engine: engine.clone(),
@@ -221,6 +222,7 @@ impl RunningStore {
             )),
             set_log_filter: telemetry::set_filter,
         };
+        runtime.background(pontoon_admin::observe(admin.clone()));
         if let Some(archive) = &config.archive {
             let archivist = Archivist {
                 node: node.clone(),

@@ -23,10 +23,11 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::connect::HANDSHAKE_MAX;
 use crate::connection_info::ConnectionInfo;
 use crate::eviction::source_of;
+use crate::first_bytes::FirstBytes;
 use crate::reload::{Audience, ServerTls};
 use crate::revocation::Revocations;
 use crate::server_stream::{ServerStream, invalid};
-use crate::trust::{Identity, Verifier, report, with_verdict};
+use crate::trust::{Client, Identity, Verifier, report, with_verdict};
 use crate::verify::describe;
 
 /// The longest wait for a turn. gRPC clients give up after 20 s.
@@ -70,20 +71,14 @@ pub(crate) struct Established {
     pub(crate) revocation: Option<(oneshot::Receiver<()>, Arc<Revocations>)>,
 }
 
-/// A client's first bytes.
-struct Hello {
-    bytes: Vec<u8>,
-    server_name: Option<String>,
-}
-
-/// Reads until the ClientHello is complete.
-async fn read_hello(socket: &mut TcpStream) -> io::Result<Hello> {
+/// Reads into `bytes` until the ClientHello is complete. Returns its server name.
+async fn read_hello(socket: &mut TcpStream, bytes: &mut Vec<u8>) -> io::Result<Option<String>> {
     socket.readable().await?;
-    let (mut acceptor, mut bytes) = (Box::<Acceptor>::default(), Vec::new());
+    let mut acceptor = Box::<Acceptor>::default();
     loop {
         let known = bytes.len();
         bytes.reserve(2 << 10);
-        if socket.read_buf(&mut bytes).await? == 0 {
+        if socket.read_buf(bytes).await? == 0 {
             return Err(left());
         }
         let mut new = &bytes[known..];
@@ -94,7 +89,7 @@ async fn read_hello(socket: &mut TcpStream) -> io::Result<Hello> {
                     let server_name = accepted.client_hello().server_name().map(str::to_owned);
                     // Thousands of clients may wait for their turn.
                     bytes.shrink_to_fit();
-                    return Ok(Hello { bytes, server_name });
+                    return Ok(server_name);
                 }
                 Err((error, mut alert)) => {
                     let mut record = Vec::new();
@@ -145,10 +140,11 @@ impl Handshakes {
     ) -> Result<Established, String> {
         let too_long = |_| "the handshake took too long".to_owned();
         let reason = |error: io::Error| tls_error(&error).map_or_else(|| error.to_string(), describe);
-        let hello = timeout(HANDSHAKE_MAX, read_hello(&mut socket)).await.map_err(too_long)?;
-        let Hello { bytes, server_name } = hello.map_err(|error| {
+        let mut bytes = Vec::new();
+        let hello = timeout(HANDSHAKE_MAX, read_hello(&mut socket, &mut bytes)).await.map_err(too_long)?;
+        let server_name = hello.map_err(|error| {
             if let Some(error) = tls_error(&error) {
-                report(&self.tls.trust(), error, (remote, None), None);
+                report(&self.tls.trust(), error, (remote, None, FirstBytes::of(&bytes)), None);
             }
             reason(error)
         })?;
@@ -160,7 +156,7 @@ impl Handshakes {
             }
         };
         let threads = THREADS.as_ref().map_err(|error| format!("no thread can run handshakes: {error}"))?;
-        let (tls, client) = (self.tls.clone(), (remote, server_name.clone()));
+        let (tls, client) = (self.tls.clone(), (remote, server_name.clone(), FirstBytes::of(&bytes)));
         let handshake = threads.spawn(async move {
             let (config, verifier) = tls.config();
             let (stream, verdict) = with_verdict(async {
@@ -226,11 +222,7 @@ impl Handshakes {
 }
 
 /// Identifies the client of a resumed session, for which rustls skips the verifier. The error is the reason for the log.
-fn identify_resumed(
-    stream: &ServerStream,
-    verifier: &Verifier,
-    client: (SocketAddr, Option<String>),
-) -> Result<Identity, String> {
+fn identify_resumed(stream: &ServerStream, verifier: &Verifier, client: Client) -> Result<Identity, String> {
     let chain = stream.peer_certificates().and_then(<[_]>::split_first);
     let identified = match chain {
         None => Err(rustls::Error::NoCertificatesPresented),

@@ -41,6 +41,7 @@ mod connection_state;
 mod crypto;
 mod eviction;
 mod files;
+mod first_bytes;
 mod handshake;
 pub mod issue;
 mod observed;

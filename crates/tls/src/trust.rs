@@ -15,13 +15,14 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error, InvalidMessage,
-    RootCertStore, SignatureScheme,
+    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
 };
 use tokio::sync::watch;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::certificate::PeerCertificate;
+use crate::first_bytes::FirstBytes;
 use crate::summary::{Sha256, Summary};
 use crate::token_certificate::has_token;
 use crate::verify::Authorities;
@@ -69,7 +70,7 @@ pub trait KeyspaceTrust: Debug + Send + Sync + 'static {
     }
 }
 
-/// A handshake that failed because of a certificate, or because the client does not speak TLS.
+/// A handshake that has failed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct RefusedHandshake {
@@ -79,8 +80,12 @@ pub struct RefusedHandshake {
     pub certificate: Option<Summary>,
     /// Whether the client refused the listener's certificate.
     pub by_client: bool,
-    /// Whether the client sent something other than TLS.
+    /// Whether the client sent HTTP instead of TLS.
     pub is_plaintext: bool,
+    /// Whether the cause is neither that nor a certificate, such as a TLS version.
+    pub is_incompatible: bool,
+    /// What the listener saw, for people: the name that was dialled, the versions or the first bytes, and the error.
+    pub evidence: String,
     /// The client's address.
     pub remote: SocketAddr,
     /// Whether the client has proved that it has the private key of the certificate.
@@ -138,14 +143,18 @@ pub(crate) async fn with_verdict<T>(handshake: impl Future<Output = T>) -> (T, O
     VERDICT.scope(RefCell::new(None), async { (handshake.await, VERDICT.with(RefCell::take)) }).await
 }
 
-/// Reports a failed handshake to `trust`, if a certificate or plaintext is the cause.
+/// What a listener knows of a client before the handshake.
+pub(crate) type Client = (SocketAddr, Option<String>, FirstBytes);
+
+/// Reports a failed handshake to `trust`.
 pub(crate) fn report(
     trust: &SharedTrust,
     error: &Error,
-    (remote, server_name): (SocketAddr, Option<String>),
+    (remote, server_name, first_bytes): Client,
     refused: Option<Box<RefusedCertificate>>,
 ) {
-    let (by_client, is_plaintext) = match error {
+    let is_plaintext = matches!(first_bytes, FirstBytes::Http(_));
+    let (by_client, is_incompatible) = match error {
         Error::NoCertificatesPresented | Error::InvalidCertificate(_) => (false, false),
         // A client sends `DecryptError` if it trusts another CA of the same name.
         Error::AlertReceived(
@@ -156,14 +165,29 @@ pub(crate) fn report(
             | AlertDescription::UnsupportedCertificate
             | AlertDescription::DecryptError,
         ) => (true, false),
-        Error::InvalidMessage(InvalidMessage::InvalidContentType) => (false, true),
-        _ => return,
+        _ => (false, !is_plaintext),
+    };
+    let evidence = match (&first_bytes, &server_name) {
+        (FirstBytes::Tls(_), Some(name)) => format!("it dialled {name}; {}; {error}", first_bytes.describe()),
+        (FirstBytes::Tls(_), None) => {
+            format!("it dialled an IP address; {}; {error}", first_bytes.describe())
+        }
+        _ => first_bytes.describe(),
     };
     let Some(trust) = trust.get() else { return };
     let (certificate, has_key, expired_for) =
         refused.map(|it| (it.summary, it.has_key, it.expired_for)).unwrap_or_default();
-    let handshake =
-        RefusedHandshake { server_name, certificate, by_client, is_plaintext, remote, has_key, expired_for };
+    let handshake = RefusedHandshake {
+        server_name,
+        certificate,
+        by_client,
+        is_plaintext,
+        is_incompatible,
+        evidence,
+        remote,
+        has_key,
+        expired_for,
+    };
     trust.refused(&handshake);
 }
 

@@ -11,6 +11,7 @@ use crate::status::LinkErrorKind;
 use crate::transport::Transport;
 
 pub use crate::api::FEATURE_RESUMED_CALLS;
+pub use crate::link_reports::LinkTrouble;
 pub use crate::outages::{Outage, Outages};
 pub use crate::release::{check_release, require_release};
 pub use crate::tunnel::dial_tunnel;
@@ -101,6 +102,17 @@ pub fn is_unanswered(transport: &Transport, store: StoreId, wait: Duration) -> b
 #[must_use]
 pub fn has_late_probes(transport: &Transport, store: StoreId) -> bool {
     transport.shared.reports.has_late_probes(store)
+}
+
+/// Returns the measurements of the link to `store`.
+#[must_use]
+pub fn trouble(transport: &Transport, store: StoreId) -> LinkTrouble {
+    let queue = transport.shared.peer(store).map(|peer| peer.log.queue.status());
+    LinkTrouble {
+        delivered_bytes: queue.map_or(0, |it| it.delivered_bytes),
+        waiting_bytes: queue.map_or(0, |it| it.bytes + it.in_flight_bytes),
+        ..transport.shared.reports.trouble(store)
+    }
 }
 
 /// Returns the stores that this one dials, in no particular order.

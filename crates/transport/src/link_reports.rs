@@ -63,6 +63,21 @@ impl LinkReport {
     }
 }
 
+/// The measurements of a link that an operator sees.
+#[derive(Clone, Debug, Default)]
+pub struct LinkTrouble {
+    /// One bit for each of the last sampled probes, set if it was late.
+    pub late_probes: u16,
+    /// The time since the last late probe.
+    pub late_ago: Option<Duration>,
+    /// The times since the link's latest breaks, oldest first.
+    pub breaks_ago: Vec<Duration>,
+    /// All bytes of log traffic that the peer has acknowledged.
+    pub delivered_bytes: u64,
+    /// The bytes of log traffic that are queued or unacknowledged.
+    pub waiting_bytes: usize,
+}
+
 /// The ends of the latest episodes of trouble.
 #[derive(Debug, Default)]
 struct Episodes(VecDeque<Instant>);
@@ -198,6 +213,16 @@ impl LinkReports {
     pub(crate) fn has_late_probes(&self, store: StoreId) -> bool {
         let late_at = self.lock().links.get(&store).and_then(|link| link.loss.late_at);
         late_at.is_some_and(|at| at.elapsed() < LATE_FOR)
+    }
+
+    pub(crate) fn trouble(&self, store: StoreId) -> LinkTrouble {
+        let of_link = |link: &Link| LinkTrouble {
+            late_probes: link.loss.late,
+            late_ago: link.loss.late_at.map(|at| at.elapsed()),
+            breaks_ago: link.breaks.0.iter().map(Instant::elapsed).filter(|ago| *ago < WINDOW).collect(),
+            ..LinkTrouble::default()
+        };
+        self.lock().links.get(&store).map(of_link).unwrap_or_default()
     }
 
     /// Records a changed report of `store` on its disk.

@@ -93,6 +93,7 @@ struct Inner {
     /// Frames written to the current stream.
     sent_frames: u64,
     in_flight: InFlight,
+    delivered_bytes: u64,
     /// Whether the next message must wait until an acknowledgement from the peer frees space in the in-flight
     /// window (the limit on unacknowledged bytes).
     blocked: bool,
@@ -131,6 +132,7 @@ impl SendQueue {
                 emptied: false,
                 sent_frames: 0,
                 in_flight: InFlight::default(),
+                delivered_bytes: 0,
                 blocked: false,
                 credit: Credit::default(),
                 asked: false,
@@ -258,7 +260,9 @@ impl SendQueue {
         let mut inner = self.lock();
         let sent = inner.sent_frames;
         inner.losses.acknowledged(frames, sent);
+        let before = inner.in_flight.bytes();
         inner.in_flight.acknowledged(frames, Instant::now());
+        inner.delivered_bytes += (before - inner.in_flight.bytes()) as u64;
         inner.blocked = false;
         inner.asked = false;
         // The acknowledgement may have freed space in the in-flight window, so wake the stream.
@@ -287,6 +291,7 @@ impl SendQueue {
             messages: inner.waiting.len() + commands,
             bytes: inner.waiting.bytes() + command_bytes,
             in_flight_bytes: inner.in_flight.bytes(),
+            delivered_bytes: inner.delivered_bytes,
             large_bytes: inner.fragmented.bytes(),
             credit_bytes: inner.credit.left(),
             waits_for: match inner.phase {

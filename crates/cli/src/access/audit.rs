@@ -46,6 +46,11 @@ pub(crate) struct AuditArgs {
     wide: bool,
 }
 
+/// Returns whether a key is that of an audit record. The timeline shares the keyspace.
+fn is_call(key: &[u8]) -> bool {
+    !key.starts_with(pontoon_cluster::internal::TIMELINE_PREFIX.as_bytes())
+}
+
 impl AuditArgs {
     /// The width that lines must fit: `COLUMNS`, which also applies to a pipe, or the terminal's. `None` for the full table.
     fn columns(&self) -> Option<usize> {
@@ -128,7 +133,7 @@ pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> 
             Err(status) => return Err(refusal(&store, &status)),
         };
         revision = revision.max(page.header.map_or(0, |header| header.revision));
-        for kv in page.kvs.iter().filter(|kv| kv.key >= first_wanted(&kv.key)) {
+        for kv in page.kvs.iter().filter(|kv| kv.key >= first_wanted(&kv.key) && is_call(&kv.key)) {
             let call: Value =
                 serde_json::from_slice(&kv.value).context("an audit record is not valid JSON")?;
             calls.extend(Some(call).filter(|call| args.wants(call)));
@@ -182,7 +187,12 @@ async fn follow(
     let watch = client.watch(addressed(ReceiverStream::new(sent), AUDIT_NAME, None)?);
     let mut answers = watch.await.map_err(|status| refusal(store, &status))?.into_inner();
     while let Some(answer) = answers.message().await.map_err(|status| store.refusal(&status))? {
-        for kv in answer.events.into_iter().filter_map(|event| event.kv).filter(|kv| !kv.value.is_empty()) {
+        for kv in answer
+            .events
+            .into_iter()
+            .filter_map(|event| event.kv)
+            .filter(|kv| !kv.value.is_empty() && is_call(&kv.key))
+        {
             let call: Value =
                 serde_json::from_slice(&kv.value).context("an audit record is not valid JSON")?;
             // Skip a record whose call is still running: the store writes it again with the call's outcome.

@@ -12,9 +12,9 @@ use crate::Global;
 /// Arguments of `backup export`.
 #[derive(Args, Debug)]
 pub(crate) struct ExportArgs {
-    /// The backup: a directory, or s3://BUCKET/PREFIX (also gs://, az://)
+    /// The backup: a directory, or s3://BUCKET/PREFIX (also gs://, az://) [default: the cluster's continuous backup]
     #[arg(value_name = "DIR|URL")]
-    from: Target,
+    from: Option<Target>,
 
     /// The log, or the keyspace that is exported with its shards
     #[arg(long, value_name = "NAME", value_parser = keyspace_name)]
@@ -42,7 +42,7 @@ pub(crate) struct ExportArgs {
 
 pub(super) async fn run(args: ExportArgs, access: Access, global: &Global) -> anyhow::Result<()> {
     let ExportArgs { from, keyspace, to, to_key, at, history, access: own } = args;
-    let (from, to) = own.or(access).open_pair(from, to, &to_key)?;
+    let (from, to) = own.or(access).open_pair(Target::or_own(from, global).await?, to, &to_key)?;
     let report =
         export_backup(&from, &to, &BackupExportOptions { keyspace, at: at.unwrap_or_default(), history })
             .await?;

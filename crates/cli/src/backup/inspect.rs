@@ -34,9 +34,9 @@ pub(crate) enum InspectCommand {
 /// Arguments of `backup list` and `backup verify`.
 #[derive(Args, Debug)]
 pub(crate) struct InspectArgs {
-    /// The backup: a directory, or s3://BUCKET/PREFIX (also gs://, az://)
+    /// The backup: a directory, or s3://BUCKET/PREFIX (also gs://, az://) [default: the cluster's continuous backup]
     #[arg(value_name = "DIR|URL")]
-    from: Target,
+    from: Option<Target>,
 
     /// Only this history [default: all; for rekey, the only one]
     #[arg(long, value_name = "NAME")]
@@ -53,7 +53,7 @@ pub(super) async fn run(command: InspectCommand, access: Access, global: &Global
         InspectCommand::Export(args) => return export::run(*args, access, global).await,
         InspectCommand::Erase(args) => return erase::run(*args, access, global).await,
         InspectCommand::Rekey { args, dry_run } => {
-            let from = args.access.or(access).open(args.from)?;
+            let from = args.access.or(access).open(Target::or_own(args.from, global).await?)?;
             return global.output.print(
                 &rekey_backup(&from, args.history.as_deref(), dry_run).await?,
                 |it| {
@@ -66,7 +66,8 @@ pub(super) async fn run(command: InspectCommand, access: Access, global: &Global
             );
         }
     };
-    let (from, history) = (args.access.or(access).open(args.from)?, args.history.as_deref());
+    let (from, history) =
+        (args.access.or(access).open(Target::or_own(args.from, global).await?)?, args.history.as_deref());
     let listing =
         if verifies { verify_backup(&from, history).await? } else { list_backup(&from, history).await? };
     listing.problems.iter().for_each(|problem| note(problem));

@@ -4,10 +4,15 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use anyhow::Context as _;
 use clap::Args;
 use pontoon_archive::{BackupLocation, Until};
 use pontoon_bucket::{Bucket, BucketUrl, Key};
 use pontoon_cluster::UsageError;
+use pontoon_proto::v1::HealthRequest;
+
+use crate::Global;
+use crate::health::ask_health;
 
 /// A directory, or an object storage URL.
 #[derive(Clone, Debug)]
@@ -25,6 +30,24 @@ impl FromStr for Target {
         } else {
             Ok(Self::Directory(text.into()))
         }
+    }
+}
+
+impl Target {
+    /// Returns `given`, or else the location of the cluster's continuous backup.
+    pub(super) async fn or_own(given: Option<Self>, global: &Global) -> anyhow::Result<Self> {
+        if let Some(given) = given {
+            return Ok(given);
+        }
+        let asked =
+            ask_health(global, HealthRequest { backups_only: true, ..HealthRequest::default() }).await;
+        let health = asked.context("no backup is named, and the cluster cannot be asked for its own")?;
+        let own =
+            health.reports.iter().flat_map(|report| &report.backups).find(|backup| !backup.url.is_empty());
+        let own = own.ok_or_else(|| {
+            UsageError::new("no store reports a continuous backup; name a backup's directory or URL")
+        })?;
+        own.url.parse().map_err(anyhow::Error::msg)
     }
 }
 

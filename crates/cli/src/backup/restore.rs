@@ -13,9 +13,9 @@ use crate::output::note;
 /// Arguments of `restore`.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// The backup: a directory, or s3://BUCKET/PREFIX (also gs://, az://)
+    /// The backup: a directory, or s3://BUCKET/PREFIX (also gs://, az://) [default: the cluster's continuous backup]
     #[arg(value_name = "DIR|URL")]
-    from: Target,
+    from: Option<Target>,
 
     /// Restore only this keyspace and its shards
     #[arg(long, value_name = "NAME", value_parser = keyspace_name)]
@@ -56,7 +56,7 @@ pub(crate) struct RestoreArgs {
 pub(crate) async fn restore(args: RestoreArgs, global: &Global) -> anyhow::Result<()> {
     let RestoreArgs { from, keyspace, rename, without_operators, open, user, access, at, history, mode } =
         args;
-    let (from, at) = (access.open(from)?, at.unwrap_or_default());
+    let (from, at) = (access.open(Target::or_own(from, global).await?)?, at.unwrap_or_default());
     let options = RestoreOptions { keyspace, rename, at, history, without_operators, open, user };
     let done =
         pontoon_archive::restore_with(&asking_session(global, mode.yes)?, &from, &options, mode.mode(true))

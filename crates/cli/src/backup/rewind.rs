@@ -32,9 +32,11 @@ pub(crate) struct RewindArgs {
     #[arg(long)]
     dry_run: bool,
 
-    /// Take the old state from this backup instead of the keyspace's history
+    /// Take the old state from this backup instead of the keyspace's history; without a value, from the cluster's
+    /// continuous backup
     #[arg(long, value_name = "DIR|URL")]
-    backup: Option<Target>,
+    #[expect(clippy::option_option, reason = "clap's type of a flag with an optional value")]
+    backup: Option<Option<Target>>,
 
     /// The backup's history, if it has several or belongs to another cluster
     #[arg(long, value_name = "NAME", requires = "backup")]
@@ -59,7 +61,10 @@ pub(crate) async fn rewind(args: RewindArgs, global: &Global) -> anyhow::Result<
     if backup.is_none() && !access.is_unset() {
         return Err(UsageError::new("--endpoint-url and --region need --backup").into());
     }
-    let backup = backup.map(|backup| access.open(backup)).transpose()?;
+    let backup = match backup {
+        Some(given) => Some(access.open(Target::or_own(given, global).await?)?),
+        None => None,
+    };
     let (to, is_relative) = to;
     let options = RewindOptions { to, dry_run, backup, history, user, ..RewindOptions::default() };
     let mut scope = RewindScope::default();

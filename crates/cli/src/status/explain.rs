@@ -10,7 +10,9 @@ use clap::Args;
 use pontoon_cluster::diagnosis::{
     Explanation, LatencySplit, Problem, Severity, Traffic, explain, hints, is_about_requests,
 };
-use pontoon_cluster::internal::{Evidence, ProblemKind, Standing, listed, time};
+use pontoon_cluster::internal::{
+    Evidence, ProblemKind, Standing, TenantRates, listed, proxy_variables, tenant_rates, time,
+};
 use pontoon_cluster::{UsageError, one_line};
 use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
@@ -54,6 +56,8 @@ struct Document {
     #[serde(skip)]
     is_path_the_cause: bool,
     requests: Traffic,
+    /// The account of the keyspace with its shards; `null` for a shard, and if no store has reported it.
+    cost: Option<TenantRates>,
     /// Where the time of the requests goes; `null` if they are fast.
     latency: Option<LatencySplit>,
     /// Refused callers that may be its clients.
@@ -90,6 +94,7 @@ impl Document {
             path: Path::default(),
             is_path_the_cause: false,
             requests: Traffic::default(),
+            cost: None,
             latency: None,
             hints: Vec::new(),
             leader: None,
@@ -106,7 +111,8 @@ impl Document {
         ports.add_to(&mut evidence);
         let requests = Traffic::of(health, health.group.as_ref().map_or(0, |group| group.group_id));
         let (latency, hints, leader) = (LatencySplit::of(health), hints(health), leader(health));
-        Ok(Self { requests, latency, hints, leader, ..Self::new(explanation, evidence) })
+        let cost = tenant_rates(health).into_iter().find(|it| it.tenant == explanation.group);
+        Ok(Self { requests, cost, latency, hints, leader, ..Self::new(explanation, evidence) })
     }
 
     fn without_reports(group: &str, error: &anyhow::Error) -> Self {
@@ -128,6 +134,12 @@ impl Document {
             if is_proven { "a client's path works from here" } else { "a client's path was tried" }
                 .to_owned(),
         );
+        let proxies = proxy_variables();
+        if !proxies.is_empty() {
+            evidence
+                .gaps
+                .push(format!("the proxy that Go clients on this machine use, by {}", proxies.join(" and ")));
+        }
         evidence
             .gaps
             .extend(gaps.into_iter().chain(["writes, watches, and the path from other machines".to_owned()]));
@@ -299,6 +311,9 @@ fn text(document: &Document, paint: Paint) -> String {
         latency.as_ref().filter(|_| cause.is_none_or(|cause| !ProblemKind::Slow.matches(cause)))
     {
         let _ = write!(out, "\n{}", paint.wrapped("Time: ", &split.to_string(), 2));
+    }
+    if let Some(cost) = &document.cost {
+        let _ = write!(out, "\n\n{}", paint.wrapped("Cost: ", &cost.to_string(), 2));
     }
     if let Some(Leader { store, reason }) = leader {
         let _ = write!(out, "\n\n{}", paint.wrapped("", &format!("{store} {reason}"), 2));

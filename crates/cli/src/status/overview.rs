@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pontoon_cluster::BuildInfo;
 use pontoon_cluster::diagnosis::{Problem, Severity, Verdict, is_healthy};
-use pontoon_cluster::internal::Evidence;
-use pontoon_proto::v1::{GroupRate, HealthResponse, Latency, StoreHealth, StoreState, StoreSummary};
+use pontoon_cluster::internal::{Evidence, tenant_rates};
+use pontoon_proto::v1::{HealthResponse, Latency, StoreHealth, StoreState, StoreSummary};
 
 use super::Size;
 use crate::output::table;
@@ -21,8 +21,9 @@ const ROWS: usize = 24;
 const EVIDENCE_MAX: usize = 3;
 /// The most further problems shown, each with only its first sentence.
 const OTHERS_MAX: usize = 4;
-/// The number of busiest groups shown.
-const BUSIEST_MAX: usize = 3;
+/// The number of the most expensive tenants shown, and the least CPU time of one.
+const COSTLY_MAX: usize = 3;
+const COSTLY_CORES_MIN: f64 = 0.001;
 
 /// The first line if neither a problem was found nor a client port reached.
 const UNVERIFIED: &str = "no problem found, but no client port was reached";
@@ -196,12 +197,13 @@ pub(crate) fn micros(us: u64) -> String {
     }
 }
 
-/// Formats one line per store, up to `most` lines.
+/// Formats one line per store, up to `most` lines, and more for stores that are not up.
 pub(crate) fn stores(health: &HealthResponse, most: usize) -> String {
     let reports: BTreeMap<_, _> = health.reports.iter().map(|report| (report.store, report)).collect();
     let mut shown: Vec<_> = health.stores.iter().collect();
-    // If not all stores fit, unhealthy ones come first.
+    // If not all stores fit, unhealthy ones come first, and healthy ones give way to all of them.
     let all = shown.len();
+    let most = most.max(shown.iter().filter(|it| !is_up(it, reports.get(&it.store).copied())).count());
     if all > most {
         shown.sort_by_key(|store| is_up(store, reports.get(&store.store).copied()));
         shown.truncate(most);
@@ -236,21 +238,6 @@ pub(crate) fn stores(health: &HealthResponse, most: usize) -> String {
     out
 }
 
-/// The groups with the highest write rates across all stores.
-pub(crate) fn busiest(health: &HealthResponse) -> Vec<(&StoreHealth, &GroupRate)> {
-    let mut all: Vec<_> = health
-        .reports
-        .iter()
-        .flat_map(|report| report.busiest.iter().map(move |group| (report, group)))
-        .collect();
-    let rate = |group: &GroupRate| group.entries as f64 / group.window_ms.max(1) as f64;
-    all.sort_by(|(_, a), (_, b)| rate(b).total_cmp(&rate(a)).then_with(|| a.group_id.cmp(&b.group_id)));
-    // After a leader change, two stores may report the same group.
-    let mut seen = std::collections::BTreeSet::new();
-    all.retain(|(_, group)| seen.insert(group.group_id));
-    all
-}
-
 /// Formats the stores' version, or each version with its number of stores during an upgrade.
 fn versions(health: &HealthResponse) -> Option<String> {
     let mut counts = BTreeMap::new();
@@ -282,15 +269,11 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
             let _ = write!(line, ", {} {state}", sample.count);
         }
     }
-    let busy: Vec<_> = busiest(health)
-        .into_iter()
-        .map(|(store, group)| (store, group, rate(group.entries, group.window_ms)))
-        .filter(|(_, _, rate)| rate != "0")
-        .take(BUSIEST_MAX)
-        .map(|(store, group, rate)| format!("{} {rate}/s on {}", group.group, store.name))
-        .collect();
-    if !busy.is_empty() {
-        let _ = write!(line, "; most writes: {}", busy.join(", "));
+    let costly =
+        tenant_rates(health).into_iter().filter(|it| it.cpu_cores >= COSTLY_CORES_MIN).take(COSTLY_MAX);
+    let costly: Vec<_> = costly.map(|it| format!("{} {}", it.tenant, it.cpu())).collect();
+    if !costly.is_empty() {
+        let _ = write!(line, "; most CPU: {}", costly.join(", "));
     }
     let mut text = paint.wrapped("", &line, 2);
     if let Some(mut line) = versions(health) {
@@ -332,7 +315,7 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::v1::{SelfReport, SilentStore, Volume};
+    use pontoon_proto::v1::{Costs, SelfReport, SilentStore, TenantCost, Volume};
 
     use super::*;
 
@@ -367,14 +350,16 @@ mod tests {
             self_report: Some(SelfReport::default()),
             volumes: vec![Volume { directory: "/d".into(), total_bytes: 900 << 30, free_bytes: 700 << 30 }],
             latencies: vec![latency("write", 12_345), latency("read", 950), latency("sync", 8_000)],
-            busiest: (0..20)
-                .map(|n| GroupRate {
-                    group: format!("tenant-with-quite-a-name-{n}"),
-                    group_id: id * 100 + n,
-                    entries: 60_000 * (20 - n),
-                    window_ms: 60_000,
-                })
-                .collect(),
+            costs: Some(Costs {
+                window_ms: 10_000,
+                tenants: Vec::from_iter((0..20).map(|n| TenantCost {
+                    tenant: format!("tenant-with-quite-a-name-{n}"),
+                    tenant_id: id * 100 + n,
+                    cpu_us: 600_000 * (20 - n),
+                    ..TenantCost::default()
+                })),
+                ..Costs::default()
+            }),
             ..StoreHealth::default()
         };
         HealthResponse {

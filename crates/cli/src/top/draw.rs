@@ -5,7 +5,7 @@ use pontoon_measure::Times;
 use pontoon_proto::v1::HealthResponse;
 
 use super::view::View;
-use super::{CLEAR_LINE, CLEAR_REST, HOME, Page};
+use super::{CLEAR_LINE, CLEAR_REST, GROUP_COLUMNS, HOME, Page};
 use crate::output::table;
 use crate::paint::{Paint, Tone};
 use crate::screen::{self, Size};
@@ -83,8 +83,7 @@ pub(super) fn lines(
     let room = rows.saturating_sub(lines.len() + 2).max(1);
     let (shown, all) = view.choose(&page.groups, room);
     let groups = shown.iter().map(|group| group.cells());
-    let header = ["group", "kind", "leader", "writes/s>", "queue p99>", "applied>", "term>", "replicas>"];
-    for (n, line) in table(&header, groups).lines().enumerate() {
+    for (n, line) in table(&GROUP_COLUMNS, groups).lines().enumerate() {
         let leaderless =
             n > 0 && shown.get(n - 1).is_some_and(|group| group.leader.is_none() && group.applied.is_some());
         let tone = if n == 0 { Some(Tone::Strong) } else { leaderless.then_some(Tone::Bad) };
@@ -162,6 +161,7 @@ mod tests {
             applied: Some(1),
             entries_per_second: Some(0.0),
             queue_wait_p99_us: None,
+            cost: None,
         };
         Page {
             cluster: Hex(1),
@@ -169,6 +169,7 @@ mod tests {
             seconds: 1.0,
             stores: Vec::new(),
             links: Vec::new(),
+            tenants: Vec::new(),
             groups: (0..groups).map(group).collect(),
             groups_total: groups,
             without_leader: 1,

@@ -7,31 +7,31 @@ use super::keyboard::Key;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Sort {
     #[default]
+    Cost,
     Writes,
     Queue,
     Name,
     Leader,
-    Applied,
 }
 
 impl Sort {
     pub(super) const fn name(self) -> &'static str {
         match self {
+            Self::Cost => "cost",
             Self::Writes => "writes",
             Self::Queue => "queue",
             Self::Name => "name",
             Self::Leader => "leader",
-            Self::Applied => "applied",
         }
     }
 
     const fn next(self) -> Self {
         match self {
-            Self::Writes => Self::Name,
+            Self::Cost => Self::Name,
             Self::Name => Self::Leader,
-            Self::Leader => Self::Applied,
-            Self::Applied => Self::Queue,
-            Self::Queue => Self::Writes,
+            Self::Leader => Self::Writes,
+            Self::Writes => Self::Queue,
+            Self::Queue => Self::Cost,
         }
     }
 }
@@ -90,11 +90,11 @@ impl View {
         let rate = |group: &GroupRow| group.entries_per_second.unwrap_or(0.0);
         wanted.sort_by(|a, b| {
             let order = match self.sort {
+                Sort::Cost => b.cpu_cores().total_cmp(&a.cpu_cores()).then(rate(b).total_cmp(&rate(a))),
                 Sort::Writes => rate(b).total_cmp(&rate(a)),
                 Sort::Queue => b.queue_wait_p99_us.cmp(&a.queue_wait_p99_us),
                 Sort::Name => a.group.cmp(&b.group),
                 Sort::Leader => a.leader.cmp(&b.leader),
-                Sort::Applied => b.applied.cmp(&a.applied),
             };
             let order = if self.reversed { order.reverse() } else { order };
             order.then_with(|| a.group_id.cmp(&b.group_id))
@@ -120,6 +120,7 @@ mod tests {
             applied: Some(100 - id as u64),
             entries_per_second: Some(rate),
             queue_wait_p99_us: None,
+            cost: None,
         };
         [("b", 5.0, "n1"), ("a", 9.0, "n2"), ("ab", 0.0, "n1")].into_iter().enumerate().map(group).collect()
     }

@@ -1,8 +1,8 @@
 //! What each cause of failed requests means: whose it is, its problem's name, and the advice.
 
 use pontoon_kv::FailureCause::{
-    self, Certificate, Deadline, Denied, DiskFull, KeyspaceLimit, Login, NoLeader, Overload, Plaintext,
-    Quota, RateLimit, StoreCertificate, Timeout, TooLarge, Unavailable,
+    self, Certificate, Deadline, Denied, DiskFull, Handshake, KeyspaceLimit, Login, NoLeader, Overload,
+    Plaintext, Quota, RateLimit, StoreCertificate, Timeout, TooLarge, Unavailable,
 };
 
 /// Fewer failures of one cause are not reported: clients retry, and single failures are normal.
@@ -19,7 +19,9 @@ pub(super) enum Side {
 pub(super) fn side(cause: FailureCause) -> Side {
     match cause {
         RateLimit | KeyspaceLimit | Quota => Side::Limits,
-        TooLarge | Login | Denied | Certificate | StoreCertificate | Deadline | Plaintext => Side::Client,
+        TooLarge | Login | Denied | Certificate | StoreCertificate | Deadline | Plaintext | Handshake => {
+            Side::Client
+        }
         _ => Side::Stores,
     }
 }
@@ -32,6 +34,7 @@ pub(super) fn problem_name(cause: FailureCause) -> &'static str {
         Login => "logins-refused",
         Denied => "access-denied",
         Certificate | StoreCertificate | Plaintext => "certificates-refused",
+        Handshake => "handshakes-fail",
         Overload => "requests-shed",
         _ => "requests-fail",
     }
@@ -88,11 +91,11 @@ pub(super) fn advice(cause: FailureCause, keyspace: &str) -> (&'static str, Stri
         DiskFull => ("the disks of its stores are full", "free disk space: writes resume automatically".to_owned()),
         NoLeader => (
             "it has no stable leader",
-            "check the network between the stores: `pontoon status --wide` has the last error of each connection".to_owned(),
+            "`pontoon events` shows the elections and what preceded them, and `pontoon status --wide` each connection".to_owned(),
         ),
         Timeout => (
             "they time out",
-            "check the disks, CPU and network of these stores, and that the clients' deadlines are long enough".to_owned(),
+            format!("`pontoon explain {keyspace}` divides the latency into its parts; compare it with the clients' deadlines"),
         ),
         Unavailable => (
             "its replica is unavailable",
@@ -102,6 +105,10 @@ pub(super) fn advice(cause: FailureCause, keyspace: &str) -> (&'static str, Stri
         Plaintext => (
             "clients speak plaintext to a TLS listener",
             "give the clients https:// endpoints and the cluster's ca.pem".to_owned(),
+        ),
+        Handshake => (
+            "their TLS handshakes fail",
+            "the evidence has what they sent; correct the clients, or the proxy in front of the stores".to_owned(),
         ),
         _ => ("a store has an internal error", "read the log of these stores".to_owned()),
     }

@@ -26,6 +26,8 @@ pub(super) struct Lockout<'a> {
     pub(super) stores: Vec<&'a str>,
     credential: &'a str,
     address: &'a str,
+    /// What a store saw of a refused handshake.
+    handshake: &'a str,
     count: u64,
     /// The times since the first and the last refusal, and the wall clock of a store.
     first_ms_ago: u64,
@@ -62,9 +64,10 @@ impl Lockout<'_> {
             ("", keyspace) => format!("callers that name {keyspace}"),
             (credential, _) => format!("the {credential}"),
         };
+        let seen = if self.handshake.is_empty() { String::new() } else { format!(": {}", self.handshake) };
         let stores: Vec<_> = self.stores.iter().map(|store| (*store).to_owned()).collect();
         format!(
-            "{} refused {who} from {} {} times since {}, last {} ago (cause: {})",
+            "{} refused {who} from {} {} times since {}, last {} ago (cause: {}){seen}",
             listed(&stores),
             self.address(),
             self.count,
@@ -92,6 +95,7 @@ fn refusals(health: &HealthResponse, counts: impl Fn(&ClientRecord) -> bool) -> 
             stores: Vec::new(),
             credential,
             address,
+            handshake: &client.handshake,
             count: 0,
             first_ms_ago: 0,
             last_ms_ago: u64::MAX,
@@ -126,6 +130,13 @@ pub(super) fn lockouts(health: &HealthResponse) -> Vec<Lockout<'_>> {
     let mut found = refusals(health, |client| !client.credential.is_empty());
     found.retain(|lockout| lockout.count >= FAILURES_MIN && !works_again(lockout));
     found
+}
+
+/// Describes the handshakes that have failed in the last minute without a known credential.
+pub(super) fn failing_handshakes(health: &HealthResponse) -> Vec<String> {
+    let mut found = refusals(health, |client| client.credential.is_empty() && !client.handshake.is_empty());
+    found.retain(|refused| refused.count >= FAILURES_MIN && refused.last_ms_ago < 60_000);
+    found.iter().take(ADDRESSES_MAX).map(Lockout::evidence).collect()
 }
 
 /// Returns the number of locked-out clients of each keyspace that has any.

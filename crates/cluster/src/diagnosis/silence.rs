@@ -40,7 +40,7 @@ fn silent_ids(reports: &mut [StoreHealth]) -> BTreeSet<u64> {
     steady
 }
 
-/// Reports silent keyspaces. That is a note, because a tenant may stop its clients on purpose.
+/// Reports silent keyspaces. That is a note, because a tenant may stop its clients on purpose, unless handshakes keep failing.
 pub(super) fn diagnose(health: &HealthResponse) -> Option<Problem> {
     let GroupSample { count, names } = health.silent_keyspaces.as_ref().filter(|it| it.count > 0)?;
     let what = format!("the clients of {} have gone silent after steady use", some_of(names, *count));
@@ -49,7 +49,11 @@ pub(super) fn diagnose(health: &HealthResponse) -> Option<Problem> {
         "if they should be running, try their path from their machine: `pontoon explain {name} --credentials DIR`"
     );
     let evidence = format!("no store that answers has served them for {SILENT_SECONDS} seconds or more");
-    Some(Problem::new("tenant-silent", Severity::Note, what, next).because([evidence]).of(names))
+    let handshakes = super::clients::failing_handshakes(health);
+    let severity = if handshakes.is_empty() { Severity::Note } else { Severity::Risk };
+    Some(
+        Problem::new("tenant-silent", severity, what, next).because([evidence]).because(handshakes).of(names),
+    )
 }
 
 #[cfg(test)]

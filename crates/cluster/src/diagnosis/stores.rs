@@ -10,7 +10,7 @@ use pontoon_proto::v1::{
 use super::capacity::{FULL_PERCENT, advice};
 use super::facts::{DAY_MS, Facts, counted, entries, listed, size, time};
 use super::kind::ProblemKind;
-use super::{Problem, Severity, damage};
+use super::{Problem, Severity, damage, symptoms};
 use crate::placement::nearly_full_below;
 use crate::process::build_info::BuildInfo;
 
@@ -124,9 +124,8 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
             "give {} a disk of its own, or a faster one; check for other programs that write there",
             disk.directory
         );
-        let cpu = starved_percent(report).map(|percent| {
-            format!("the cause may be the CPU: its threads wait for one {percent} % of the time")
-        });
+        let cpu = starved_percent(report)
+            .map(|percent| format!("its threads wait for a CPU {percent} % of the time"));
         problems.push(
             Problem::new(ProblemKind::DiskSlow.name(), Severity::Risk, what, next)
                 .because([evidence])
@@ -214,8 +213,9 @@ fn behind(report: &StoreHealth, backup: &FollowingBackup) -> Option<Problem> {
     let (name, FollowingBackup { place, behind_ms, trouble, key_refused, .. }) = (&report.name, backup);
     if *key_refused {
         let what = format!("{name} uploads nothing to the backup in {place}: {trouble}");
-        let next =
-            format!("correct the encryption key of {name}, and restart it: the backup then catches up");
+        let next = format!(
+            "correct the key file of {name}, and restart it if it has none: the backup then catches up"
+        );
         return Some(Problem::new("backup-key-refused", Severity::Risk, what, next).at([name]));
     }
     if *behind_ms < BACKUP_BEHIND_MS {
@@ -225,7 +225,14 @@ fn behind(report: &StoreHealth, backup: &FollowingBackup) -> Option<Problem> {
         format!("the backup of the groups that {name} leads is {} behind, in {place}", time(*behind_ms));
     let next = format!("make sure that {name} can write there: the backup catches up automatically");
     let evidence = Some(trouble.clone()).filter(|trouble| !trouble.is_empty());
-    Some(Problem::new("backup-behind", Severity::Risk, what, next).because(evidence).at([name]))
+    let proxies =
+        report.symptoms.iter().flat_map(|it| &it.proxy_variables).map(|it| format!("{name} runs with {it}"));
+    Some(
+        Problem::new("backup-behind", Severity::Risk, what, next)
+            .because(evidence)
+            .because(proxies)
+            .at([name]),
+    )
 }
 
 fn certificate(report: &StoreHealth, certificate: &CertificateHealth) -> Option<Problem> {
@@ -289,8 +296,9 @@ fn lags(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         let groups: u64 = lags.iter().map(|(_, lag)| lag.groups).sum();
         let snapshots: u64 = lags.iter().map(|(_, lag)| lag.snapshots).sum();
         let what = format!("{name} lags behind in {}, by {}", counted(groups, "group"), entries(behind));
-        let next =
-            format!("wait if it has just restarted; otherwise check the disk, CPU and network of {name}");
+        let next = format!(
+            "wait if {name} has just restarted; otherwise compare its links' rates and its syncs with the load"
+        );
         let mut evidence: Vec<_> = lags
             .iter()
             .filter(|(_, lag)| !lag.group.is_empty())
@@ -299,6 +307,7 @@ fn lags(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         if snapshots > 0 {
             evidence.push(format!("in {snapshots} of them it is receiving a snapshot"));
         }
+        evidence.extend(symptoms::backlogs(facts, Some(store)));
         let syncs = facts.report(store).and_then(|report| latency(report, "sync"));
         if let Some(syncs) = syncs.filter(|syncs| syncs.window_count > 0) {
             evidence.push(format!("its p99 sync latency is {}", time(syncs.p99_us / 1000)));

@@ -9,6 +9,7 @@ import { audit } from "./pages/audit.js";
 import { backups } from "./pages/backups.js";
 import { keyHistory } from "./pages/history.js";
 import { keys } from "./pages/keys.js";
+import { events } from "./pages/events.js";
 import { keyspace } from "./pages/keyspace.js";
 import { keyspaces } from "./pages/keyspaces.js";
 import { links } from "./pages/links.js";
@@ -18,10 +19,10 @@ import { overview } from "./pages/overview.js";
 import { store } from "./pages/store.js";
 import { usage } from "./pages/usage.js";
 
-const PAGES = { "": overview, store, keyspaces, keyspace, keys, usage, history: keyHistory, moves, links, backups, audit, operators };
-const MENU = [["", "Overview"], ["keyspaces", "Keyspaces"], ["backups", "Backups"], ["moves", "Moves"], ["links", "Links"], ["audit", "Audit log"], ["operators", "Operators"]];
+const PAGES = { "": overview, store, keyspaces, keyspace, keys, usage, history: keyHistory, moves, links, backups, events, audit, operators };
+const MENU = [["", "Overview"], ["keyspaces", "Keyspaces"], ["events", "Events"], ["backups", "Backups"], ["moves", "Moves"], ["links", "Links"], ["audit", "Audit log"], ["operators", "Operators"]];
 /** The only pages that an owner can open. */
-const OWNERS = ["keyspaces", "keyspace", "keys", "usage", "history", "moves"];
+const OWNERS = ["keyspaces", "keyspace", "keys", "usage", "history", "moves", "events"];
 /** The menu entry of each page that is not in the menu. */
 const ABOVE = { keyspace: "keyspaces", keys: "keyspaces", usage: "keyspaces", history: "keyspaces", store: "" };
 

@@ -100,7 +100,7 @@ function confirmRewind(name, plan, context) {
   });
 }
 
-export function rewindKeyspace({ name, id, revision, compacted, users }, context) {
+export function rewindKeyspace({ name, id, revision, compacted, users }, context, suggested = "") {
   const hasBackup = context.session.has_backup && !context.session.owner;
   const retained = revision ? `The keyspace retains revisions ${Math.max(1, compacted)} to ${revision}. ` : "";
   formDialog({
@@ -109,6 +109,7 @@ export function rewindKeyspace({ name, id, revision, compacted, users }, context
       el("p", null, "A rewind writes an earlier state as new revisions, while clients keep running. A dry run lists the changes first."),
       field(hasBackup ? "Revision or time" : "Revision", "to", {
         required: true,
+        value: suggested,
         hint: retained + (hasBackup ? "A time, such as 10m ago or 2026-12-21 14:03:00 (UTC), or an older revision comes from the continuous backup." : ""),
       }),
       field("Key prefix", "prefix", { placeholder: "all keys" }),

@@ -39,6 +39,7 @@ pub(super) struct Page {
 pub(super) struct KeyspaceRow {
     name: String,
     id: String,
+    shard_of: Option<String>,
     state: &'static str,
     closed: bool,
     leader: Option<String>,
@@ -114,6 +115,7 @@ pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> KeyspaceRow {
     KeyspaceRow {
         name: row.name.clone(),
         id: super::id(row.id),
+        shard_of: row.shard_of.clone(),
         closed: row.closed,
         state: state(row, stores).0,
         leader: row.leader.map(|id| name_of(stores, id)),

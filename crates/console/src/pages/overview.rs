@@ -2,11 +2,14 @@
 
 use axum::extract::State;
 use pontoon_cluster::diagnosis::{Explanation, Problem, Severity, Verdict};
+use pontoon_cluster::internal::{TenantRates, tenant_rates};
 use pontoon_proto::v1::{self as api, HealthRequest};
 use serde::Serialize;
 
 use super::{ApiRequest, ApiResult, Json, Site, Sizes, id, state_of};
 use crate::rpc;
+
+const COSTS_MAX: usize = 8;
 
 #[derive(Serialize)]
 pub(super) struct Overview {
@@ -20,6 +23,11 @@ pub(super) struct Overview {
     stores: Vec<StoreRow>,
     keyspaces: u64,
     without_leader: u64,
+    /// The keyspaces that have no quorum, and those that lack a replica, as in `pontoon status`.
+    unavailable: u64,
+    under_replicated: u64,
+    /// The most expensive tenants first.
+    costs: Vec<TenantRates>,
     /// The restorable time of the continuous backup, in milliseconds since 1970; `None` if it is unknown.
     restorable_ms: Option<u64>,
 }
@@ -133,12 +141,18 @@ pub(super) async fn overview(State(site): State<Site>, req: ApiRequest) -> ApiRe
             report: reported.map(report),
         }
     };
+    let count = |of: fn(&api::Replication) -> &Option<api::GroupSample>| {
+        health.replication.as_ref().and_then(|it| of(it).as_ref()).map_or(0, |sample| sample.count)
+    };
     Ok(Json(Overview {
         severity: problems.iter().map(|problem| problem.severity).min(),
         stores: health.stores.iter().map(store).collect(),
         keyspaces: health.keyspaces,
         // The count of leaderless groups may include the cluster's metadata group, which is not a keyspace.
         without_leader: health.groups_without_leader.min(health.keyspaces),
+        unavailable: count(|it| &it.unavailable),
+        under_replicated: count(|it| &it.under_replicated),
+        costs: tenant_rates(&health).into_iter().take(COSTS_MAX).collect(),
         restorable_ms: health.restorable_ms,
         problems,
         troubled_keyspaces: verdict.troubled_keyspaces().len(),

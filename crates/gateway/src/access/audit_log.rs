@@ -29,11 +29,13 @@ use tonic::Status;
 use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::listener::server::InternalKv;
 use format::{Class, Stage};
+use timeline::{Outbox, Timeline};
 
 mod first_admin;
 mod format;
 mod keyspace;
 mod request_text;
+pub(crate) mod timeline;
 
 /// The capacity of the queue of rejected calls. When it is full, further records are dropped and counted as
 /// lost.
@@ -80,6 +82,9 @@ struct Log {
     written: AtomicU64,
     writes: Semaphore,
     trim: Notify,
+    outbox: Outbox,
+    /// The number of records that `lines` could not take, and the error of the latest write if that has failed.
+    unwritten: Mutex<(u64, String)>,
 }
 
 impl Auditor for AuditLog {
@@ -179,12 +184,16 @@ impl std::str::FromStr for AuditLines {
 
 impl AuditLines {
     /// Reopens the file for each line, so that log rotation needs no signal.
-    fn write(&self, line: &str, stdout: fn(&str)) {
-        let Self::File(path) = self else { return stdout(line) };
+    fn write(&self, line: &str, stdout: fn(&str)) -> Result<(), String> {
+        let Self::File(path) = self else {
+            stdout(line);
+            return Ok(());
+        };
         let opened = std::fs::File::options().append(true).create(true).open(path);
-        if let Err(error) = opened.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())) {
+        opened.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())).map_err(|error| {
             tracing::error!(path = %path.display(), %error, "cannot write an audit record to --audit-log");
-        }
+            format!("{}: {error}", path.display())
+        })
     }
 }
 
@@ -212,6 +221,8 @@ impl AuditLog {
             lines,
             stdout,
             store,
+            outbox: Outbox::load(&node),
+            unwritten: Mutex::default(),
             node,
             registry,
             inside: Mutex::default(),
@@ -224,6 +235,20 @@ impl AuditLog {
             Self { queue, refusals: Mutex::new((Instant::now(), HashMap::new())), log: Arc::clone(&log) };
         (Arc::new(audit_log), AuditLogWriter { refused, log })
     }
+
+    /// Returns the timeline, which shares the audit log's storage.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn timeline(&self) -> Timeline {
+        Timeline(Arc::clone(&self.log))
+    }
+
+    /// Returns the number of records that `--audit-log` could not take, and the error of the latest write if that has failed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unwritten(&self) -> (u64, String) {
+        self.log.unwritten.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
 }
 
 impl AuditLogWriter {
@@ -231,7 +256,14 @@ impl AuditLogWriter {
     /// service `inside`.
     pub fn run(mut self, inside: InternalKv) -> BoxFuture<'static, ()> {
         *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = Some(inside);
-        async move { self.work().await }.boxed()
+        let timeline = Timeline(Arc::clone(&self.log));
+        let run = async move {
+            tokio::select! {
+                () = self.work() => {}
+                () = timeline.run() => {}
+            }
+        };
+        run.boxed()
     }
 
     async fn work(&mut self) {
@@ -280,8 +312,13 @@ impl Log {
         let lines = format::lines(record, Stage::Done, &self.store, self.lost.swap(0, Ordering::Relaxed));
         if let Some(collector) = self.lines.clone() {
             let (lines, stdout) = (lines.clone(), self.stdout);
-            let write = move || lines.iter().for_each(|line| collector.write(line, stdout));
-            let _ = tokio::task::spawn_blocking(write).await;
+            let write = move || lines.iter().try_for_each(|line| collector.write(line, stdout));
+            let error = tokio::task::spawn_blocking(write).await.ok().and_then(Result::err);
+            let mut unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner);
+            *unwritten = (unwritten.0 + u64::from(error.is_some()), error.unwrap_or_default());
+        }
+        if class == Class::Change && record.audited.outcome.is_ok() {
+            self.record(timeline::change(record, &self.registry.borrow()));
         }
         if !record.is_begun && !self.has_admin() {
             return;
@@ -323,9 +360,13 @@ impl Log {
                 }
             }
         }
+        self.count_write();
+        Ok(())
+    }
+
+    fn count_write(&self) {
         if self.written.fetch_add(1, Ordering::Relaxed).is_multiple_of(TRIM_INTERVAL) {
             self.trim.notify_one();
         }
-        Ok(())
     }
 }

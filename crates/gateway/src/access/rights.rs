@@ -150,6 +150,7 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.StoreMaintenance/AcquirePermit", OperatorWithQuorum, No),
     ("/pontoon.v1.StoreMaintenance/FinalizeUpgrade", OperatorWithQuorum, No),
     ("/pontoon.v1.StoreMaintenance/ReleasePermit", OperatorWithQuorum, No),
+    ("/pontoon.v1.Timeline/ListEvents", Viewer, Own),
 ];
 
 impl Right {

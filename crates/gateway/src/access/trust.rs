@@ -96,10 +96,12 @@ impl KeyspaceTrust for RegistryTrust {
         };
         let cause = match handshake {
             RefusedHandshake { is_plaintext: true, .. } => FailureCause::Plaintext,
+            RefusedHandshake { is_incompatible: true, .. } => FailureCause::Handshake,
             RefusedHandshake { by_client: true, .. } => FailureCause::StoreCertificate,
             _ => FailureCause::Certificate,
         };
         outcomes.record(keyspace, &sender, Outcome::Failed(cause), Instant::now());
+        outcomes.explain_refusal(keyspace, &sender, cause, &handshake.evidence);
     }
 }
 

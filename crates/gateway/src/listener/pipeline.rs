@@ -22,9 +22,10 @@ use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Request, Response};
 use pontoon_cluster::NodeConsensus;
 use pontoon_http2::{Answer, Incoming};
+use pontoon_kv::internal::Accounts;
 use pontoon_kv::keyspace::{BoundKeyspace, FoundKeyspace};
 use pontoon_kv::{FastPathKv, FastPathResponse, Keyspace, SmallCall, StreamAbort};
-use pontoon_proto::metadata::ENTRY_ID;
+use pontoon_proto::metadata::{ENTRY_ID, FORWARDED};
 use tonic::Status;
 use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
@@ -43,6 +44,7 @@ use crate::protocol::{inflated, violation};
 use crate::telemetry::calls::{self, observe};
 use crate::telemetry::latency::RequestTimes;
 use crate::telemetry::traces::{PARENT, Parent, Traces};
+use crate::tenancy::bill::Bill;
 use crate::tenancy::rate_limits::Meter;
 use crate::tenancy::{Admitter, Call, FairQueue};
 
@@ -57,6 +59,7 @@ pub(super) struct Accounting {
     pub(super) admission: Admission,
     pub(super) times: RequestTimes,
     pub(super) traces: Option<Traces>,
+    pub(super) accounts: Arc<Accounts>,
 }
 
 /// The checks and the services of one listener.
@@ -86,6 +89,8 @@ pub(super) struct Own {
 
 pub(super) enum RequestBody {
     Http2(Incoming),
+    /// A small message that has arrived with its headers, and was taken from the stream.
+    Message(Bytes),
     Other(Body),
 }
 
@@ -94,13 +99,24 @@ impl RequestBody {
     fn take_message(&mut self) -> Option<Bytes> {
         match self {
             Self::Http2(body) => body.take_whole(SmallCall::is_one_message),
+            Self::Message(message) => Some(std::mem::take(message)),
             Self::Other(_) => None,
         }
+    }
+
+    /// Bills the body's bytes.
+    fn billed(mut self, bill: &Bill) -> Self {
+        let Some(message) = self.take_message() else {
+            return Self::Other(bill.clone().receiving(self.into_body()));
+        };
+        bill.received(message.len());
+        Self::Message(message)
     }
 
     fn into_body(self) -> Body {
         match self {
             Self::Http2(body) => Body::new(body),
+            Self::Message(message) => Body::new(FullBody::from(message)),
             Self::Other(body) => body,
         }
     }
@@ -148,7 +164,7 @@ impl Finished {
             return Some((self.into_http(), answer));
         }
         if let Some(counted) = self.counted {
-            counted.succeed();
+            counted.succeed(message.len());
         }
         None
     }
@@ -202,7 +218,7 @@ impl Pipeline {
     ) -> Result<FastPathResponse, Status> {
         tracing::trace!("started a request");
         let mut _timer = None;
-        if let Some(Accounting { admission, times, traces }) = &self.accounting {
+        if let Some(Accounting { admission, times, traces, .. }) = &self.accounting {
             *slots = Some(admission.take(account, head.demand, || self.guard.origin(&head.request))?);
             _timer = times.begin(&head.request, traces.as_ref().map(|traces| (traces, parent)));
         }
@@ -252,6 +268,12 @@ impl Pipeline {
         let mut route = self.forwarder.route(request, account);
         if let Some(slots) = slots {
             assign_tenant(slots, account, self.forwarder.tenant(&route, request))?;
+        }
+        let bill = self.accounting.as_ref().and_then(|accounting| {
+            account.open_bill(&accounting.accounts, request.headers().contains_key(FORWARDED))
+        });
+        if let Some(bill) = bill {
+            own.body = own.body.billed(bill);
         }
         if !route.is_settled() {
             route = Box::pin(self.forwarder.settle(route, request)).await;
@@ -307,6 +329,11 @@ impl Pipeline {
                     .await?
             }
         };
+        if meter.is_background()
+            || head.class.as_ref().is_ok_and(|class| *class == pontoon_flow::Class::Elastic)
+        {
+            crate::admission::excuse_delay();
+        }
         let permit = self.queue.admit(&keyspace, call, request, &message, limit).await?;
         // Access may have been revoked while the call waited for its message or in the queue.
         decision.confirm()?;

@@ -460,6 +460,7 @@ impl ClientServer {
                 admission,
                 times: self.times.clone(),
                 traces: self.traces.clone(),
+                accounts: Arc::clone(&self.times.accounts),
             }),
             bound,
             queue: self.times.fair_queue().clone(),

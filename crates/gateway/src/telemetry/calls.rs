@@ -20,6 +20,8 @@ use crate::admission::Account;
 use crate::protocol::methods::{self, GrpcMethod};
 use crate::sender::Sender;
 use crate::telemetry::outcomes::{Outcome, Outcomes};
+use crate::telemetry::symptoms::Experience;
+use crate::tenancy::bill::Bill;
 
 /// The number of gRPC status codes.
 pub(crate) const CODES: usize = 17;
@@ -107,6 +109,7 @@ pub(crate) struct Calls {
     /// Locked before `keyspaces`.
     streams: Mutex<HashMap<(GroupId, usize), u64>>,
     pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) experience: Experience,
 }
 
 impl Calls {
@@ -175,6 +178,8 @@ impl Calls {
             keyspace: None,
             counters: None,
             subject: None,
+            bill: None,
+            is_excused: false,
             sender: Sender::default(),
             time_limit,
             code: Code::Cancelled,
@@ -199,6 +204,9 @@ pub(crate) struct Call {
     /// The keyspace for which the outcome counts. Unlike `keyspace`, it is also known for most refused calls.
     subject: Option<GroupId>,
     sender: Sender,
+    bill: Option<Bill>,
+    /// Whether the call's size, class or tenant explains a delay.
+    is_excused: bool,
     /// The time that the client's deadline allows.
     time_limit: Option<Duration>,
     code: Code,
@@ -224,6 +232,7 @@ impl Call {
             self.assign(keyspace);
         }
         (self.subject, self.sender) = (account.subject(), account.sender());
+        (self.bill, self.is_excused) = (account.bill().cloned(), account.is_excused());
     }
 
     /// Counts an outcome of the call, unless the store that has forwarded the call counts it.
@@ -234,6 +243,12 @@ impl Call {
         // Any caller can mark its calls as probes, so that must not hide guessed passwords.
         if !self.is_probe || outcome == Outcome::Failed(FailureCause::Login) {
             self.calls.outcomes.record(self.subject, &self.sender, outcome, at);
+            if matches!(KINDS[self.method.index], Kind::Read | Kind::Write)
+                && self.keyspace.is_some()
+                && !self.is_excused
+            {
+                self.calls.experience.record(outcome);
+            }
         } else if let Outcome::Failed(cause) = outcome {
             self.calls.outcomes.record_probe_failure(cause);
         }
@@ -261,7 +276,10 @@ impl Call {
         }
     }
 
-    pub(crate) fn succeed(mut self) {
+    /// Ends a call whose response of `bytes` is sent.
+    pub(crate) fn succeed(mut self, bytes: usize) {
+        self.assign_by_account();
+        self.bill.iter().for_each(|bill| bill.sent(bytes));
         self.code = Code::Ok;
     }
 
@@ -337,6 +355,12 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Observed<B> {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Self { body, call } = self.get_mut();
         let frame = ready!(Pin::new(body).poll_frame(cx));
+        if let (Some(call), Some(Ok(frame))) = (&mut *call, &frame)
+            && let (Some(bill), Some(data)) = (&call.bill, frame.data_ref())
+        {
+            bill.streamed(data.len());
+            call.is_excused |= data.len() > crate::admission::SMALL_BYTES;
+        }
         match frame.as_ref().map(|frame| frame.as_ref().map(Frame::trailers_ref)) {
             Some(Ok(Some(trailers))) => Call::end_by(call, trailers),
             // The stream was reset. Count it without logging: the layer or upstream store that failed has

@@ -3,6 +3,7 @@
 //! gRPC backs off for up to two minutes, so a client that is locked out leaves no trace in a window of seconds.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pontoon_kv::FailureCause;
@@ -27,7 +28,7 @@ struct Refusals {
     last: Instant,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Client {
     pub(super) keyspace: Option<GroupId>,
     credential: Option<Credential>,
@@ -35,12 +36,15 @@ pub(super) struct Client {
     pub(super) first_seen: Instant,
     served: Option<Instant>,
     refusals: Option<Refusals>,
+    /// What the listener saw of the last refused handshake.
+    handshake: Option<Arc<str>>,
 }
 
 impl Client {
     fn refuse(&mut self, cause: FailureCause, at: Instant) {
         let (count, first) = self.refusals.map_or((0, at), |earlier| (earlier.count, earlier.first));
         self.refusals = Some(Refusals { cause, count: count.saturating_add(1), first, last: at });
+        self.handshake = None;
     }
 
     pub(super) fn is_refused(&self) -> bool {
@@ -66,6 +70,7 @@ impl Client {
                 last_ms_ago: ago(last),
             }),
             refused_since_ms_ago: self.refusals.map_or(0, |refusals| ago(refusals.first)),
+            handshake: self.refusals.and(self.handshake.as_deref()).unwrap_or_default().to_owned(),
         }
     }
 }
@@ -98,6 +103,7 @@ impl Clients {
             first_seen: at,
             served: None,
             refusals: None,
+            handshake: None,
         };
         self.find_or_add(CREDENTIALS_MAX, new, |it| (it.credential, it.address) == (credential, address))
     }
@@ -129,13 +135,35 @@ impl Clients {
         cause: FailureCause,
         at: Instant,
     ) {
-        let new =
-            Client { keyspace, credential: None, address, first_seen: at, served: None, refusals: None };
+        let new = Client {
+            keyspace,
+            credential: None,
+            address,
+            first_seen: at,
+            served: None,
+            refusals: None,
+            handshake: None,
+        };
         let is_same = |it: &Client| {
             (it.keyspace, it.address, it.refusals.map(|refusals| refusals.cause))
                 == (keyspace, address, Some(cause))
         };
         self.find_or_add(STRANGERS_MAX, new, is_same).refuse(cause, at);
+    }
+
+    pub(super) fn explain(
+        &mut self,
+        keyspace: Option<GroupId>,
+        sender: &Sender,
+        cause: FailureCause,
+        evidence: &str,
+    ) {
+        let is_meant = |it: &&mut Client| {
+            (it.keyspace, it.address, it.refusals.map(|refusals| refusals.cause))
+                == (keyspace, sender.address, Some(cause))
+                && it.credential.is_none_or(|credential| Some(credential) == sender.credential)
+        };
+        self.0.iter_mut().filter(is_meant).for_each(|client| client.handshake = Some(evidence.into()));
     }
 
     pub(super) fn forget_idle(&mut self, now: Instant) {

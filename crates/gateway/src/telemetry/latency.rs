@@ -79,6 +79,7 @@ pub struct RequestTimes {
     by_method: Arc<[PerClass<Histogram>; METHODS.len()]>,
     queue: FairQueue,
     pub(crate) calls: Arc<Calls>,
+    pub(crate) accounts: Arc<pontoon_kv::internal::Accounts>,
     /// The pools of the server that records here.
     pub(crate) pools: Arc<OnceLock<Arc<Pools>>>,
 }
@@ -97,8 +98,16 @@ impl RequestTimes {
             by_method: Arc::new(array::from_fn(|_| PerClass::default())),
             queue,
             calls: Arc::default(),
+            accounts: Arc::default(),
             pools: Arc::default(),
         }
+    }
+
+    /// Bills the requests to the accounts of this engine's keyspaces.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn billed_to(self, engine: &pontoon_kv::Engine) -> Self {
+        Self { accounts: Arc::clone(engine.accounts()), ..self }
     }
 
     pub(crate) fn fair_queue(&self) -> &FairQueue {

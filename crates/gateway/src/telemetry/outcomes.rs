@@ -246,8 +246,8 @@ impl Default for Outcomes {
 
 /// Returns whether a cause is recorded for unauthenticated callers too.
 pub(crate) fn is_about_access(cause: FailureCause) -> bool {
-    use FailureCause::{Certificate, Denied, Login, Plaintext, StoreCertificate};
-    matches!(cause, Certificate | Denied | Login | Plaintext | StoreCertificate)
+    use FailureCause::{Certificate, Denied, Handshake, Login, Plaintext, StoreCertificate};
+    matches!(cause, Certificate | Denied | Handshake | Login | Plaintext | StoreCertificate)
 }
 
 fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -312,6 +312,22 @@ impl Outcomes {
         match outcome {
             Outcome::Failed(cause) => counters.failed_ms[cause as usize] = now_ms,
             _ => counters.served = Some(at),
+        }
+    }
+
+    /// Adds what the listener saw to the record of a handshake that was just [recorded](Self::record) as failed.
+    pub(crate) fn explain_refusal(
+        &self,
+        named: Option<GroupId>,
+        sender: &Sender,
+        cause: FailureCause,
+        evidence: &str,
+    ) {
+        lock(&self.strangers).explain(named, sender, cause, evidence);
+        if let Some(keyspace) = named
+            && let Some(clients) = self.shard(keyspace).clients.get_mut(&keyspace)
+        {
+            clients.explain(named, sender, cause, evidence);
         }
     }
 
@@ -395,9 +411,9 @@ impl Outcomes {
         for shard in &self.shards {
             for client in lock(shard).clients.values().flat_map(|clients| &clients.0) {
                 match client {
-                    _ if client.keyspace == named => kinds[1].push(*client),
-                    _ if client.is_refused() => kinds[2].push(*client),
-                    _ if now < client.first_seen + NEW_CREDENTIAL => kinds[3].push(*client),
+                    _ if client.keyspace == named => kinds[1].push(client.clone()),
+                    _ if client.is_refused() => kinds[2].push(client.clone()),
+                    _ if now < client.first_seen + NEW_CREDENTIAL => kinds[3].push(client.clone()),
                     _ => {}
                 }
             }

@@ -96,6 +96,7 @@ impl RecentStats {
                     .keyspace(group)
                     .map_or((0, 0), |keyspace| (keyspace.watch_count(), keyspace.size_bytes()))
             });
+            self.requests.calls.experience.advance(&self.node, SAMPLE_INTERVAL);
             self.sample();
             if n.is_multiple_of(SAMPLES_PER_GROUP_SAMPLE) {
                 self.sample_groups();
@@ -206,6 +207,18 @@ impl RecentStats {
         let name_of =
             |group| Some(registry.group(group).filter(|record| record.retired.is_none())?.name.clone());
         self.requests.calls.outcomes.clients(named, name_of)
+    }
+
+    /// Returns what the store and its clients have experienced.
+    #[doc(hidden)]
+    pub fn symptoms(&self) -> api::Symptoms {
+        self.requests.calls.experience.report(&self.node)
+    }
+
+    /// Records that the process has not run for this long.
+    #[doc(hidden)]
+    pub fn paused(&self, length: Duration) {
+        self.requests.calls.experience.paused(length);
     }
 
     /// Returns a self-report with only the last uses of the keyspaces.

@@ -7,6 +7,7 @@ use pontoon_flow::fair::Kind;
 use pontoon_kv::Tenant;
 use tonic::{Request, Status};
 
+use super::bill::Bill;
 use super::cost::{cost, is_elastic_write, write_kind};
 use super::distributed_limits::DistributedLimiter;
 use super::queue::{FairQueue, Permit};
@@ -35,6 +36,7 @@ pub enum TenantWork {
 #[derive(Debug, Default)]
 pub struct TenantCall {
     meter: Meter,
+    bill: Option<Bill>,
     permit: Option<Permit>,
 }
 
@@ -52,18 +54,21 @@ impl TenantCall {
             return Ok(Self::default());
         };
         let (meter, headers) = (Meter::admit_tenant(tenant, limiter)?, request.metadata().as_ref());
+        // A store that forwards a call to a log does not know the tenant, so the call counts here.
+        let bill = Some(Bill::open(Arc::clone(tenant.account()), false));
         let (kind, bytes) = match work {
             TenantWork::Write(bytes) => (write_kind(bytes), bytes),
             TenantWork::Scan => (Kind::Scan, 0),
-            TenantWork::Stream => return Ok(Self { meter, permit: None }),
+            TenantWork::Stream => return Ok(Self { meter, bill, permit: None }),
         };
         meter.count(bytes);
+        bill.iter().for_each(|bill| bill.received(bytes));
         if !queue.is_enabled() || is_elastic_write(headers, kind) {
-            return Ok(Self { meter, permit: None });
+            return Ok(Self { meter, bill, permit: None });
         }
         let time_limit = headers.get(TIMEOUT).and_then(time_left);
         let permit = queue.wait(&**tenant, (kind, cost(kind, bytes, 0)), bytes, time_limit).await?;
-        Ok(Self { meter, permit: Some(permit) })
+        Ok(Self { meter, bill, permit: Some(permit) })
     }
 
     /// Runs the call's work in its tenant's class, and then frees its capacity in the fair queue.
@@ -77,8 +82,9 @@ impl TenantCall {
         Ok(result)
     }
 
-    /// Charges the bytes of a response to the tenant's traffic limit.
+    /// Charges the bytes of a response to the tenant's account and traffic limit.
     pub fn count(&self, bytes: usize) {
+        self.bill.iter().for_each(|bill| bill.streamed(bytes));
         self.meter.count(bytes);
     }
 }

@@ -8,14 +8,13 @@ use bytes::Bytes;
 use http::{HeaderMap, Request};
 use pontoon_flow::fair::{COST_MAX, Kind, LIGHT_COST};
 use pontoon_flow::{Class, LARGE_BYTES};
+use pontoon_kv::internal::{Account, write_price};
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::metadata::CLASS;
 use prost::Message as _;
 
-/// A request costs 1, plus 1 per `BYTES_PER_COST` bytes, plus 1 per `OPS_PER_COST` operations of a
-/// transaction. A put of 4 KiB takes two to three times the CPU time of a small one.
-const BYTES_PER_COST: usize = 2 << 10;
-const OPS_PER_COST: usize = 32;
+/// The unit of cost is the price of a small write in the tenants' accounts.
+const UNIT_PRICE: u64 = write_price(0, 0);
 /// The base cost of a scan, whose size is unknown in advance. A request bypasses the queue only while its
 /// tenant's requests in flight cost less than `LIGHT_COST` in total. With this cost, at most one scan per
 /// tenant bypasses the queue at a time.
@@ -103,9 +102,19 @@ pub(super) fn write_kind(bytes: usize) -> Kind {
 
 /// Returns the cost of a request of `bytes` with `ops` operations.
 pub(super) fn cost(kind: Kind, bytes: usize, ops: usize) -> u32 {
-    let base = if kind == Kind::Scan { SCAN_COST } else { 1 };
-    let cost = base + bytes / BYTES_PER_COST + ops / OPS_PER_COST;
-    u32::try_from(cost).map_or(COST_MAX, |cost| cost.min(COST_MAX))
+    let base = if kind == Kind::Scan { SCAN_COST as u64 - 1 } else { 0 };
+    let units = |bytes, ops| write_price(bytes as u64, ops as u64) / UNIT_PRICE;
+    (base + units(bytes, 0) + units(0, ops) - 1).min(COST_MAX.into()) as u32
+}
+
+/// Returns the cost that only the tenant's account can predict: that of a write's events, or of a scan's response.
+pub(super) fn consequences(kind: Kind, account: &Account) -> u32 {
+    let price = match kind {
+        Kind::Write | Kind::LargeWrite => account.events_per_write(),
+        Kind::Scan => account.response_per_call().saturating_sub(SCAN_COST as u64 * UNIT_PRICE),
+        _ => 0,
+    };
+    (price / UNIT_PRICE).min(COST_MAX.into()) as u32
 }
 
 /// Returns whether the request is a write that the client marked as elastic (low-priority background work).
@@ -203,6 +212,22 @@ mod tests {
             assert_eq!(Call::Range.classify(&message), (Kind::Scan, 4));
             assert_eq!(Call::Txn.classify(&message), (Kind::Write, 1));
         }
+    }
+
+    #[test]
+    fn a_write_pays_for_its_events_and_a_scan_for_its_response() {
+        use pontoon_kv::internal::{Accounts, Item};
+        let accounts = Accounts::default();
+        let account = accounts.of(pontoon_raft_core::types::GroupId(1));
+        let costs = || [Kind::Write, Kind::Scan, Kind::Read].map(|kind| consequences(kind, &account));
+        assert_eq!(costs(), [0; 3]);
+        for (item, count) in
+            [(Item::Command, 10), (Item::WatchEvent, 1500), (Item::Call, 1), (Item::SentByte, 16 << 20)]
+        {
+            account.count(item, count);
+        }
+        accounts.settle();
+        assert_eq!(costs(), [3, COST_MAX, 0]);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::cost::{Call, is_elastic_write};
+use super::cost::{Call, consequences, is_elastic_write};
 use super::waits::Waits;
 
 /// A request that has queued for this long is rejected. It is the default timeout of `etcdctl`.
@@ -133,13 +133,16 @@ impl FairQueue {
             tenant: tenant.group(),
             weight: tenant.weight(),
             kind,
-            cost,
+            cost: cost + consequences(kind, tenant.account()),
             bytes: bytes as u64,
         };
         let (entered, is_scan_heavy) = self.enter(request);
         tenant.set_low_priority(is_scan_heavy);
         if !matches!(entered, Entered::Started(_)) {
             tenant.note_delay();
+        }
+        if !matches!(entered, Entered::Started(_)) || matches!(kind, Kind::Scan | Kind::LargeWrite) {
+            crate::admission::excuse_delay();
         }
         entered.permit(time_limit)
     }

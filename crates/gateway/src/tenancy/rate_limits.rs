@@ -1,14 +1,11 @@
 //! Enforces the rate limits of keyspaces and logs.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::Either;
 use http::Request;
-use http_body::{Frame, SizeHint};
 use pontoon_flow::Class;
 use pontoon_kv::{FastPathResponse, Keyspace, Limited, Tenant};
 use pontoon_node::meta::OperatorRole;
@@ -78,9 +75,14 @@ impl Meter {
         Ok(Self(Some(limited)))
     }
 
+    /// Returns whether the keyspace's class makes its requests yield to all others.
+    pub(crate) fn is_background(&self) -> bool {
+        self.0.as_ref().is_some_and(|limited| limited.is_background())
+    }
+
     /// Runs the request in the work class that its keyspace imposes, if any.
     pub(crate) fn in_class<F: Future>(&self, served: F) -> impl Future<Output = F::Output> + use<F> {
-        match self.0.as_ref().is_some_and(|limited| limited.is_background()) {
+        match self.is_background() {
             true => Either::Left(pontoon_node::with_class(Class::Elastic, served)),
             false => Either::Right(served),
         }
@@ -102,8 +104,8 @@ impl Meter {
 
     /// Counts the bytes of a body as they pass.
     pub(crate) fn counted(&self, body: Body) -> Body {
-        match self.counter() {
-            Some(limited) => Body::new(Counted { body, limited: Arc::clone(limited) }),
+        match self.counter().cloned() {
+            Some(limited) => super::counted::counted(body, move |bytes| limited.count(bytes)),
             None => body,
         }
     }
@@ -116,37 +118,5 @@ impl Meter {
                 FastPathResponse::Response(response)
             }
         }
-    }
-}
-
-/// A request or response body whose bytes count towards its keyspace's rate limit as they pass.
-struct Counted {
-    body: Body,
-    limited: Arc<Limited>,
-}
-
-impl http_body::Body for Counted {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = Pin::new(&mut self.body).poll_frame(cx);
-        if let Poll::Ready(Some(Ok(frame))) = &frame
-            && let Some(data) = frame.data_ref()
-        {
-            self.limited.count(data.len());
-        }
-        frame
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

@@ -94,6 +94,7 @@ pub(crate) struct Tables {
     pub(crate) dir: Box<Path>,
     /// Long-running operations on keyspaces, such as backups.
     pub(crate) works: Works,
+    pub(crate) accounts: Arc<crate::accounts::Accounts>,
     /// Whether a standby has fenced all keyspaces of the cluster.
     pub(crate) is_taken_over: AtomicBool,
     pub(crate) fence_gate: FenceGate,
@@ -138,6 +139,7 @@ impl Tables {
             deferrals: Arc::default(),
             dir: dir.into(),
             works: Works::default(),
+            accounts: Arc::default(),
             is_taken_over: AtomicBool::new(false),
             fence_gate: FenceGate::default(),
             low_priority: LowPriority::default(),

@@ -20,6 +20,7 @@ use super::snapshot_records::LogRecords;
 use super::state::LogState;
 use super::trim_command::{Remember, Trim, TrimOutcome};
 use crate::access::{self, Admission, OUTDATED};
+use crate::accounts::Applied;
 use crate::db::{Batch, Table};
 use crate::engine::durable_index::DurableIndex;
 use crate::engine::slots;
@@ -307,6 +308,12 @@ impl StateMachine for LogMachine {
 
     fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
         self.usable()?;
+        let bytes = batch.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
+        crate::Tenant::account(&*self.shared).count_applied(Applied {
+            commands: batch.len(),
+            bytes,
+            ..Applied::default()
+        });
         self.apply_batch(batch).map_err(|e| self.fail(e))
     }
 

@@ -12,6 +12,7 @@ use super::pinned::{LogFigures, PinnedLog};
 use super::records::{Head, LogEntry, last_of};
 use super::snapshot_records::LogSource;
 use crate::access::AccessGate;
+use crate::accounts::Account;
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::frames::SnapshotEncoder;
@@ -39,6 +40,7 @@ pub struct LogState {
     used_bytes: AtomicU64,
     control: watch::Sender<Control>,
     allowance: LimitState,
+    account: Arc<Account>,
     ended: watch::Sender<bool>,
     gate: AccessGate,
 }
@@ -76,6 +78,10 @@ impl Tenant for LogState {
         &self.allowance
     }
 
+    fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
     fn note_delay(&self) {
         self.engine.tables().db.background().note_delay();
     }
@@ -84,6 +90,7 @@ impl Tenant for LogState {
 impl LogState {
     pub(super) fn new(engine: Engine, group: GroupId) -> Arc<Self> {
         Arc::new(Self {
+            account: engine.accounts().of(group),
             engine,
             group,
             applied: AtomicU64::new(0),

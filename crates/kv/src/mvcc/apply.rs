@@ -194,6 +194,7 @@ impl KeyspaceMachine {
             self.shared.reset_recent(self.writer.meta.revision);
         }
         self.show();
+        self.shared.account.count_applied(std::mem::take(&mut self.writer.unbilled));
         self.writer.record_commit();
         if let Some(forgotten) = self.writer.once.take_expired() {
             self.engine.submit(forgotten);

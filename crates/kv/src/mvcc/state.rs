@@ -91,6 +91,7 @@ pub struct Keyspace {
     /// The revision after the last raise that this replica has applied since it was opened.
     pub(crate) raised_to: AtomicI64,
     pub(crate) allowance: LimitState,
+    pub(crate) account: Arc<crate::accounts::Account>,
 }
 
 impl fmt::Debug for Keyspace {
@@ -110,6 +111,7 @@ impl Keyspace {
     ) -> Self {
         Self {
             view,
+            account: tables.accounts.of(meta.group),
             tables,
             group: meta.group,
             physical: Arc::new(CompactionProgress::new(slot, meta.compact_revision, freed_bytes)),

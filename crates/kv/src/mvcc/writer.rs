@@ -11,6 +11,7 @@ use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 
 use self::steps::StableView;
+use crate::accounts::Applied;
 use crate::db::{Batch, Iter, Snapshot, Table};
 use crate::engine::durable_index::DurableIndex;
 use crate::engine::group_commit::Ticket;
@@ -65,6 +66,8 @@ pub(crate) struct Writer {
     pub(crate) view: Arc<StableView>,
     /// Whether the database holds a part of the current command (`steps.rs`).
     is_stepping: bool,
+    /// The work that the keyspace's account has not been billed for yet.
+    pub(crate) unbilled: Applied,
 }
 
 /// The changes of a keyspace that have been applied, but not committed to the database yet.
@@ -164,6 +167,7 @@ impl Writer {
             lease_deadlines: Vec::new(),
             view,
             is_stepping: false,
+            unbilled: Applied::default(),
         };
         writer.lease_count = writer.leases()?.len() as u64;
         Ok(writer)
@@ -283,6 +287,8 @@ impl Writer {
         let written =
             Version { deletion: false, create, version, lease, superseded, author: &[], key, value };
         self.add_history(revision, &written);
+        self.unbilled.changed_keys += 1;
+        self.unbilled.created_keys += i64::from(old.is_none());
         let old_lease = old.map_or(0, |old| old.lease);
         if old_lease != lease {
             self.attach(old_lease, key, false);
@@ -300,6 +306,9 @@ impl Writer {
     /// Records the deletion of a live key. The caller removes the key from the table `current`.
     fn add_deletion(&mut self, key: &Bytes, old: Current) {
         let revision = self.next_revision();
+        self.unbilled.changed_keys += 1;
+        self.unbilled.deleted_keys += 1;
+        self.unbilled.deleted_at.get_or_insert(revision.main);
         debug_assert!(old.revision < revision, "a version precedes its deletion");
         let superseded = Some(old.revision);
         self.add_history(
@@ -509,7 +518,7 @@ impl Writer {
     /// Discards the uncommitted changes of keys. `meta` is the metadata of the last commit.
     pub(crate) fn discard(&mut self, meta: SlotMeta) {
         self.end_of_command();
-        (self.meta, self.pending) = (meta, None);
+        (self.meta, self.pending, self.unbilled) = (meta, None, Applied::default());
     }
 
     /// Records the commit that ended a batch, for [`durable_index`](Self::durable_index).

@@ -40,7 +40,8 @@ impl<C: Consensus> EtcdServices<C> {
         keyspace: &Keyspace,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let hashed = self.0.hashing.run(keyspace.group(), work).await;
+        let account = std::sync::Arc::clone(&keyspace.account);
+        let hashed = self.0.hashing.run(keyspace.group(), move || account.timed(work)).await;
         hashed.ok_or_else(|| Status::unavailable("etcdserver: server stopped"))
     }
 

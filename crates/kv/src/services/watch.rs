@@ -233,6 +233,9 @@ impl<C: Consensus> Stream<C> {
         if batch.is_empty() {
             return Ok(());
         }
+        let events =
+            batch.iter().filter_map(|(part, _)| part.as_ref().ok()).map(|it| it.message.events.len());
+        self.keyspace.account.count(crate::accounts::Item::WatchEvent, events.sum());
         self.responses.send(batch).await.map_err(|_| StreamClosed)
     }
 

@@ -1,6 +1,7 @@
 //! Tracks which groups have changed and how many each store leads, so that background tasks need not scan every group.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pontoon_raft_core::GroupMap;
@@ -42,6 +43,8 @@ impl ChangedGroups {
 pub(crate) struct Activity {
     listeners: Mutex<Vec<Weak<Mutex<GroupMap<LogIndex>>>>>,
     leaders: Mutex<BTreeMap<StoreId, usize>>,
+    /// The elections that this store has won, other than the first of each group.
+    pub(crate) elections_won: AtomicU64,
 }
 
 impl Activity {

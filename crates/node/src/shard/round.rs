@@ -206,6 +206,9 @@ impl Shard {
 
     fn change_state(&mut self, host: &mut GroupHost, round: &Round, change: &StateChange) {
         self.observers.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
+        if host.core.is_leader() && host.core.term().0 > 1 {
+            self.observers.activity.elections_won.fetch_add(1, Ordering::Relaxed);
+        }
         self.checks.state_changed(host);
         note_state_change(host, change, round.now);
         standing::note_leadership(&self.observers.suspects, host);

@@ -157,6 +157,7 @@ impl OutboundLane {
             messages: queued_messages,
             bytes: queued_bytes,
             in_flight_bytes,
+            delivered_bytes: _,
             large_bytes,
             credit_bytes,
             waits_for,

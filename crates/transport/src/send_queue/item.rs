@@ -187,6 +187,8 @@ pub(crate) struct QueueStatus {
     pub(crate) bytes: usize,
     /// Bytes written to the stream and not yet acknowledged.
     pub(crate) in_flight_bytes: usize,
+    /// All bytes that the peer has acknowledged.
+    pub(crate) delivered_bytes: u64,
     /// Unsent bytes of the fragmented messages in progress.
     pub(crate) large_bytes: usize,
     /// The remaining flow-control credit in bytes; `None` if the peer does not use credits.

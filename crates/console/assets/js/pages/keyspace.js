@@ -112,6 +112,7 @@ function buttons(it, context) {
   return el("div", { class: "buttons" },
     el("a", { class: "button", href: `#/keys?${new URLSearchParams({ keyspace: it.name })}` }, "Browse keys"),
     el("a", { class: "button", href: `#/usage?${new URLSearchParams({ keyspace: it.name })}` }, "Usage by prefix"),
+    el("a", { class: "button", href: `#/events?${new URLSearchParams({ keyspace: it.name })}` }, "Events"),
     !it.managed && [
       !readOnly && it.settings && button("Settings…", changeSettings),
       !readOnly && it.limits && button("Limits…", changeLimits),

@@ -84,7 +84,7 @@ export const keyspaces = {
         title: "Keyspaces", hideTitle: true, sort, rows: page.rows, key: (row) => row.id,
         empty: page.total ? "No keyspace matches." : "There are no keyspaces.",
         columns: [
-          { name: "Name", key: "name", wide: true, of: (row) => link("keyspace", { name: row.name }, said(row.name)) },
+          { name: "Name", key: "name", wide: true, of: (row) => [row.shard_of && "↳ ", link("keyspace", { name: row.name }, said(row.name)), row.shard_of && el("small", null, " shard of ", said(row.shard_of))] },
           { name: "State", key: "state", of: (row) => standing(row.state) },
           { name: "Access", of: (row) => (row.closed ? "closed" : state("quiet", "open")) },
           { name: "Replicas", of: (row) => replicas(row.replicas) },

@@ -39,25 +39,43 @@ function stores(all, trends) {
   });
 }
 
-function totals(health, tenants, troubled) {
+function totals(health, troubled) {
   const up = health.stores.filter((store) => store.state === "member").length;
   const alert = (number, grade) => (number ? link("keyspaces", { state: "unwell", sort: "state" }, state(grade, count(number))) : count(number));
   return el("div", { class: "totals" }, facts([
     ["Stores up", count(up), el("small", null, ` of ${count(health.stores.length)}`)],
     ["Keyspaces", count(health.keyspaces)],
-    ["Unavailable", alert(tenants?.unavailable ?? health.without_leader, "critical")],
-    ["Under-replicated", alert(tenants?.under_replicated, "warning")],
+    ["Unavailable", alert(Math.max(health.unavailable, health.without_leader), "critical")],
+    ["Under-replicated", alert(health.under_replicated, "warning")],
     ["With trouble", alert(troubled, "warning")],
   ]));
 }
 
-function rankings({ busiest, fullest, has_rates: hasRates }) {
-  const ranking = (title, rows, empty, column, order) => section(title,
-    table({ title, hideTitle: true, rows, empty, key: (row) => row.id, columns: [{ name: "Keyspace", of: (row) => link("keyspace", { name: row.name }, said(row.name)) }, column] }),
-    rows.length > 0 && el("p", { class: "note" }, link("keyspaces", { sort: order }, `All by ${order}`)));
-  return el("div", { class: "columns" },
-    ranking("Busiest tenants", busiest, hasRates ? "No writes in the last few seconds." : "Measuring…", { name: "Writes", wide: true, number: true, of: (row) => perSecond(row.rate) }, "rate"),
-    ranking("Fullest tenants", fullest, "No keyspace has data yet.", { name: "Size", wide: true, of: (row) => gauge(row.size, row.quota) }, "size"));
+const tenantLink = (name) => link("keyspace", { name }, said(name));
+const byteRate = (rate) => `${bytes(Math.round(rate))}/s`;
+
+function costs(rows) {
+  return section("Most expensive tenants", table({
+    title: "Most expensive tenants", hideTitle: true, rows, key: (row) => row.tenant, empty: "No tenant has had work in the last seconds.",
+    columns: [
+      { name: "Tenant", of: (row) => link("keyspaces", { search: row.tenant }, said(row.tenant)) },
+      { name: "CPU, of a core", number: true, of: (row) => `${count(Math.round(row.cpu_cores * 1000) / 10)} %` },
+      { name: "Calls", number: true, of: (row) => perSecond(row.calls_per_second) },
+      { name: "Received", number: true, of: (row) => byteRate(row.received_bytes_per_second) },
+      { name: "Sent", number: true, of: (row) => byteRate(row.sent_bytes_per_second) },
+      { name: "Replicated", number: true, of: (row) => byteRate(row.replicated_bytes_per_second) },
+      { name: "Events", number: true, of: (row) => perSecond(row.watch_events_per_second) },
+      { name: "Connections", number: true, of: (row) => count(row.connections) },
+      { name: "Stored", number: true, of: (row) => bytes(row.stored_bytes) },
+    ],
+  }));
+}
+
+function fullest(rows) {
+  const columns = [{ name: "Keyspace", of: (row) => tenantLink(row.name) }, { name: "Size", wide: true, of: (row) => gauge(row.size, row.quota) }];
+  return section("Fullest tenants",
+    table({ title: "Fullest tenants", hideTitle: true, rows, empty: "No keyspace has data yet.", key: (row) => row.id, columns }),
+    rows.length > 0 && el("p", { class: "note" }, link("keyspaces", { sort: "size" }, "All by size")));
 }
 
 /** The charts of up to an hour, over all stores that responded. */
@@ -98,12 +116,13 @@ export const overview = {
       el("div", { class: `verdict ${worst?.severity ?? "well"}`, role: "status" },
         el("h1", null, isWell ? well : prose(sentence(worst.what, worst))),
         !isWell && cause(worst)),
-      totals(health, tenants, troubled),
+      totals(health, troubled),
       problems(isWell ? own : own.slice(1)),
       theirs.length > 0 && section(theirs.some((problem) => problem.severity !== "note") ? "Tenants with trouble" : "Notes on tenants", problems(theirs)),
       section("Recent activity", activity(trends, context)),
       section("Stores", stores(health.stores, trends)),
-      tenants && rankings(tenants),
+      costs(health.costs),
+      tenants && fullest(tenants.fullest),
     ];
   },
 };

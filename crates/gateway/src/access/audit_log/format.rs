@@ -31,6 +31,12 @@ pub(super) enum Class {
     Refused,
     /// A rejected call from a caller without an operator's login, such as the holder of a tenant's certificate.
     Unauthenticated,
+    /// An event of the stores in the timeline.
+    ClusterEvent,
+    /// An operator's change in the timeline.
+    ChangeEvent,
+    /// Any other event of one tenant in the timeline.
+    TenantEvent,
 }
 
 impl Class {
@@ -43,6 +49,9 @@ impl Class {
             Self::Access => "tenant-data/",
             Self::Refused => "refused/",
             Self::Unauthenticated => "unauthenticated/",
+            Self::ClusterEvent => "timeline/",
+            Self::ChangeEvent => "timeline-changes/",
+            Self::TenantEvent => "timeline-tenants/",
         }
     }
 }

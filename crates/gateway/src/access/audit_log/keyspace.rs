@@ -20,11 +20,14 @@ const STORAGE_BYTES: u64 = 1 << 40;
 
 /// Retention per class: the number of newest records to keep, and the minimum age for deletion. The minimum
 /// age stops an operator from pushing a change out of the log by making many harmless ones.
-const RETENTION: [(Class, i64, Duration); 4] = [
+const RETENTION: [(Class, i64, Duration); 7] = [
     (Class::Change, 10_000, Duration::from_secs(30 * 86_400)),
     (Class::Access, 100_000, Duration::ZERO),
     (Class::Refused, 10_000, Duration::ZERO),
     (Class::Unauthenticated, 10_000, Duration::ZERO),
+    (Class::ClusterEvent, 10_000, Duration::ZERO),
+    (Class::ChangeEvent, 10_000, Duration::ZERO),
+    (Class::TenantEvent, 10_000, Duration::ZERO),
 ];
 /// The maximum number of audit records of one class that one retention pass deletes.
 const DELETED_MAX: i64 = 10_000;

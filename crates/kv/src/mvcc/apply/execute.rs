@@ -87,6 +87,8 @@ impl KeyspaceMachine {
         wants_reply: bool,
     ) -> Result<Bytes, StoreError> {
         self.writer.wants_reply = wants_reply;
+        self.writer.unbilled.commands += 1;
+        self.writer.unbilled.bytes += entry.command.as_ref().map_or(0, Bytes::len);
         self.writer.reply.begin();
         if let Err(e) = settle(self.check_command(&caller, &command))? {
             return Ok(self.reply(wants_reply, &Err::<PutResponse, _>(e)));

@@ -14,6 +14,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::Keyspace;
+use crate::accounts::Account;
 use crate::cause::FailureCause;
 use crate::check::Limits;
 use crate::error::outcome;
@@ -270,6 +271,10 @@ pub trait Tenant: std::fmt::Debug + Send + Sync {
     /// The state behind the provided methods.
     fn allowance(&self) -> &LimitState;
 
+    /// The tenant's account on this store.
+    #[doc(hidden)]
+    fn account(&self) -> &Arc<Account>;
+
     /// Tells the store's load signal that a request of this tenant has to wait for others.
     fn note_delay(&self);
 
@@ -337,6 +342,10 @@ impl Tenant for Keyspace {
         &self.allowance
     }
 
+    fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
     fn note_delay(&self) {
         self.tables.db.background().note_delay();
     }
@@ -360,6 +369,8 @@ impl Keyspace {
 
     /// Runs a read that may take long on a thread where it stalls no other request.
     pub(crate) fn run_long_read(&self, read: impl FnOnce() + Send + 'static) {
+        let account = Arc::clone(&self.account);
+        let read = move || account.timed(read);
         if self.reads_at_low_priority() {
             self.tables.low_priority.run(read);
         } else {

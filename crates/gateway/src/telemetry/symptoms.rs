@@ -1,0 +1,113 @@
+//! What this store and its clients have experienced in the last minutes: slow and failed calls, pauses, and the state of its links.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use pontoon_cluster::internal::proxy_variables;
+use pontoon_kv::FailureCause;
+use pontoon_node::Node;
+use pontoon_proto::v1::{CallInterval, LinkSymptoms, Pause, Symptoms};
+use pontoon_raft_core::types::StoreId;
+use pontoon_transport::internal as links;
+
+use crate::telemetry::outcomes::Outcome;
+
+const SLOW: Duration = Duration::from_millis(500);
+/// The number of completed intervals that are kept, which is a minute.
+const INTERVALS_MAX: usize = 12;
+const PAUSES_KEPT: Duration = Duration::from_secs(180);
+
+#[derive(Debug, Default)]
+struct Past {
+    /// The completed intervals, newest first.
+    intervals: VecDeque<CallInterval>,
+    /// The end and the length of each pause.
+    pauses: VecDeque<(Instant, Duration)>,
+    /// Each link's delivered bytes at the end of the last interval, and its rate within that interval.
+    links: BTreeMap<StoreId, (u64, u64)>,
+}
+
+/// The symptoms of one store.
+#[derive(Debug, Default)]
+pub(crate) struct Experience {
+    calls: AtomicU32,
+    slow: AtomicU32,
+    failed: AtomicU32,
+    past: Mutex<Past>,
+}
+
+fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
+}
+
+impl Experience {
+    fn past(&self) -> MutexGuard<'_, Past> {
+        self.past.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a small call.
+    pub(super) fn record(&self, outcome: Outcome) {
+        self.calls.fetch_add(1, Relaxed);
+        let bad = match outcome {
+            Outcome::Read(took) | Outcome::Write(took) if took >= SLOW => &self.slow,
+            Outcome::Failed(FailureCause::NoLeader | FailureCause::Timeout | FailureCause::Internal) => {
+                &self.failed
+            }
+            _ => return,
+        };
+        bad.fetch_add(1, Relaxed);
+    }
+
+    /// Records a pause that has just ended.
+    pub(super) fn paused(&self, length: Duration) {
+        self.past().pauses.push_back((Instant::now(), length));
+    }
+
+    fn current(&self, read: fn(&AtomicU32) -> u32) -> CallInterval {
+        CallInterval { calls: read(&self.calls), slow: read(&self.slow), failed: read(&self.failed) }
+    }
+
+    /// Ends an interval of this length.
+    pub(super) fn advance(&self, node: &Node, length: Duration) {
+        let (mut past, transport) = (self.past(), node.transport());
+        past.intervals.truncate(INTERVALS_MAX - 1);
+        past.intervals.push_front(self.current(|count| count.swap(0, Relaxed)));
+        past.pauses.retain(|(ended, _)| ended.elapsed() < PAUSES_KEPT);
+        let measure = |store| {
+            let (now, before) = (links::trouble(transport, store).delivered_bytes, past.links.get(&store));
+            (store, (now, now.saturating_sub(before.map_or(0, |it| it.0)) * 1000 / millis(length).max(1)))
+        };
+        past.links = links::peers(transport).into_iter().map(measure).collect();
+    }
+
+    pub(super) fn report(&self, node: &Node) -> Symptoms {
+        let (past, transport) = (self.past(), node.transport());
+        let link = |store: StoreId| {
+            let trouble = links::trouble(transport, store);
+            LinkSymptoms {
+                store: store.0,
+                late_probes: trouble.late_probes.into(),
+                late_ms_ago: trouble.late_ago.map(millis),
+                breaks_ms_ago: trouble.breaks_ago.into_iter().map(millis).collect(),
+                sent_bytes_per_second: past.links.get(&store).map_or(0, |(_, rate)| *rate),
+                queued_bytes: trouble.waiting_bytes as u64,
+            }
+        };
+        let pause = |(ended, length): &(Instant, Duration)| Pause {
+            ms_ago: millis(ended.elapsed()),
+            duration_ms: millis(*length),
+        };
+        Symptoms {
+            pauses: past.pauses.iter().map(pause).collect(),
+            calls: [self.current(|count| count.load(Relaxed))]
+                .into_iter()
+                .chain(past.intervals.iter().copied())
+                .collect(),
+            links: links::peers(transport).into_iter().map(link).collect(),
+            proxy_variables: proxy_variables(),
+            ..Symptoms::default()
+        }
+    }
+}
