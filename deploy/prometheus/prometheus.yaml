@@ -7,3 +7,8 @@ scrape_configs:
   - job_name: pontoon
     static_configs:
       - targets: ["127.0.0.1:2381", "127.0.0.1:22381", "127.0.0.1:32381"]
+  - job_name: tenants-of-pontoon
+    scrape_interval: 1m
+    params: { of: [tenants] }
+    static_configs:
+      - targets: ["127.0.0.1:2381", "127.0.0.1:22381", "127.0.0.1:32381"]

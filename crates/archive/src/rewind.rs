@@ -138,6 +138,8 @@ async fn run(
     // Log in again, because the auth token may have expired during the download. Reuse the connection, because a second
     // one could exceed the keyspace's connection limit.
     let (mut keyspace, current_revision) = Keyspace::log_in(keyspace.store.clone(), name, user).await?;
+    keyspace.rewrite.prefixes.clone_from(&scope.prefixes);
+    keyspace.rewrite.kubernetes_namespace = scope.kubernetes_namespace.clone().unwrap_or_default();
     let from_revision = args.from_revision.unwrap_or(current_revision);
     let (mut edits, leased) = compare(&keyspace, args, scope, from_revision, &mut old).await?;
     let parts = edits::split(&edits, &keyspace);

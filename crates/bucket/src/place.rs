@@ -97,10 +97,7 @@ impl BucketUrl {
     pub fn below(&self, directory: &str) -> Self {
         Self { prefix: self.prefix.clone().join(directory), ..self.clone() }
     }
-}
 
-/// Formats the location as a URL, without the settings in its query string.
-impl BucketUrl {
     /// Returns the options as the query of a URL, with its `?`; empty without options.
     #[doc(hidden)]
     #[must_use]
@@ -122,6 +119,7 @@ impl BucketUrl {
     }
 }
 
+/// Formats the location as a URL, without the settings in its query string.
 impl fmt::Display for BucketUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.service {

@@ -784,6 +784,12 @@ pub struct RewriteRequest {
     /// A step of a rewind of any size, in place of `txn`.
     #[prost(message, optional, tag = "2")]
     pub step: ::core::option::Option<RewindStep>,
+    /// The prefixes that the caller has limited the rewind to, for the audit log. Since 0.5.0.
+    #[prost(string, repeated, tag = "3")]
+    pub prefixes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The same for a Kubernetes namespace. Since 0.5.0.
+    #[prost(string, tag = "4")]
+    pub kubernetes_namespace: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RewriteResponse {

@@ -32,6 +32,8 @@ pub(super) struct Keyspace<'a> {
     pub(super) is_operator: bool,
     /// The keyspace's rewinds at the login; `None` if the caller cannot stage one.
     pub(super) rewinds: Option<RewindState>,
+    /// The fields that all writes of the rewind share.
+    pub(super) rewrite: RewriteRequest,
 }
 
 impl Deref for Keyspace<'_> {
@@ -73,7 +75,14 @@ impl<'a> Keyspace<'a> {
         user: Option<&str>,
     ) -> anyhow::Result<(Self, i64)> {
         let client = Client::log_in(store, Some(name), user).await?;
-        let mut keyspace = Self { client, name, cluster: 0, is_operator: true, rewinds: None };
+        let mut keyspace = Self {
+            client,
+            name,
+            cluster: 0,
+            is_operator: true,
+            rewinds: None,
+            rewrite: RewriteRequest::default(),
+        };
         let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
         let mut counted = keyspace.scan(&count).await;
         if counted.as_ref().is_err_and(is_denied) {
@@ -112,7 +121,7 @@ impl<'a> Keyspace<'a> {
     pub(super) async fn try_step(&self, step: &RewindStep) -> Result<RewindState, Status> {
         let rewritten = throttled(async || {
             let request =
-                self.request(RewriteRequest { step: Some(step.clone()), ..RewriteRequest::default() })?;
+                self.request(RewriteRequest { step: Some(step.clone()), ..self.rewrite.clone() })?;
             self.store.in_time(self.restore().rewrite(request)).await
         });
         rewritten
@@ -143,7 +152,8 @@ impl<'a> Keyspace<'a> {
             if !self.is_operator {
                 return self.store.in_time(self.kv().txn(self.request(txn.clone())?)).await;
             }
-            let mut request = self.request(RewriteRequest { txn: txn.encode_to_vec().into(), step: None })?;
+            let mut request =
+                self.request(RewriteRequest { txn: txn.encode_to_vec().into(), ..self.rewrite.clone() })?;
             request.set_timeout(REWRITE_TIMEOUT);
             decode(within(REWRITE_TIMEOUT, self.restore().rewrite(request)).await?.into_inner().txn)
         })

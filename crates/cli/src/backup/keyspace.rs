@@ -25,9 +25,9 @@ pub(crate) struct KeyspaceRestoreArgs {
     name: String,
 
     /// A file from `keyspace save` or `etcdctl snapshot save`, the data directory of a stopped etcd member, or the directory or
-    /// URL of a backup
+    /// URL of a backup [default: the cluster's continuous backup]
     #[arg(long, value_name = "PATH|URL")]
-    from: Target,
+    from: Option<Target>,
 
     /// Omit etcd's users and roles, which disables authentication
     #[arg(long)]
@@ -72,10 +72,10 @@ fn keyspace_in_backup(path: &Path) -> Option<(Target, String)> {
 
 /// Restores a keyspace, and prints the result.
 pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) -> anyhow::Result<()> {
-    if let Target::Directory(path) = &args.from
+    if let Some(Target::Directory(path)) = &args.from
         && let Some((backup, name)) = keyspace_in_backup(path)
     {
-        args.from = backup;
+        args.from = Some(backup);
         args.saved_name.get_or_insert(name);
     }
     let mode = args.mode.mode(false);
@@ -92,7 +92,7 @@ pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) 
             );
         }
     };
-    let restored = match args.from {
+    let restored = match Target::or_own(args.from, global).await? {
         Target::Directory(path) if !BackupLocation::is_backup(&path) => {
             if args.saved_name.is_some()
                 || args.at.is_some()

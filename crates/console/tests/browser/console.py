@@ -26,7 +26,7 @@ from playwright.sync_api import expect, sync_playwright
 
 ROOT = pathlib.Path(__file__).resolve().parents[4]
 PAGES = ["#/", f"#/store?id={mock_store.STORES[0][0]}", "#/keyspaces", "#/keyspace?name=default", "#/keys?keyspace=default", "#/moves", "#/links",
-         "#/backups", "#/audit", "#/operators"]
+         "#/events", "#/backups", "#/audit", "#/operators"]
 # The verdict on a real keyspace that works. The test machine's disk may be slow at any time.
 IS_SERVING = re.compile(r"^It accepts reads and writes\.|^Writes of .* wait for slow disks")
 TESTS = []

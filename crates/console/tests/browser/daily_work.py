@@ -177,6 +177,7 @@ def visit_every_page(it: Session) -> None:
         "backups": ("backups", "up to date"),
         "moves": ("moves", "Moves"),
         "links": (f"links?store={it.cluster.json('store', 'list')['stores'][1]['store']}", "Flow control"),
+        "events": ("events", "DrainStore"),
         "audit": ("audit", "DrainStore"),
         "operators": ("operators", "tess"),
     }

@@ -65,7 +65,7 @@ class World:
             self.rows.append({
                 "name": name, "id": f"{i + 2:016x}", "state": state, "closed": i % 3 == 1, "leader": None if state == "leaderless" else STORES[leader][1],
                 "rate": round(r.paretovariate(0.9) - 1, 1) if r.random() < 0.4 else 0, "size": 2 * GIB if state == "full" else min(size, int(1.7 * GIB)),
-                "quota": 2 * GIB, "replicas": replicas,
+                "quota": 2 * GIB, "replicas": replicas, "shard_of": "orders-a" if i == 13 else None,
             })
 
     def session(self, query, headers):
@@ -95,9 +95,13 @@ class World:
              "next": "delete keys, compact it by `etcdctl compact 48210`, or give it a larger quota", "stores": [], "groups": ["flags-a"]},
             {"name": "disk-low", "severity": "risk", "what": "n1 has 7 GiB left on its disk", "evidence": ["93 of 100 GiB are used"], "next": "make room", "stores": ["n1"], "groups": []},
         ]
+        states = [row["state"] for row in self.rows]
+        costs = [{"tenant": row["name"], "cpu_cores": 1.3 / n**2, "cpu_share": 0.6 / n**2, "calls_per_second": 4200 / n, "received_bytes_per_second": 2e6 / n, "sent_bytes_per_second": 9e7 / n**3,
+                  "replicated_bytes_per_second": 6e6 / n, "watch_events_per_second": 900 / n, "connections": 12, "stored_bytes": 3 * row["size"]} for n, row in enumerate(self.rows[1:9], 1)]
         return {"severity": "down" if ill else None, "problems": problems if ill else [], "stores": stores,
                 "restorable_ms": None if ill else 1_798_000_000_000,
-                "keyspaces": len(self.rows), "without_leader": sum(row["state"] == "leaderless" for row in self.rows)}
+                "keyspaces": len(self.rows), "without_leader": states.count("leaderless"), "unavailable": states.count("leaderless"),
+                "under_replicated": states.count("degraded"), "costs": costs}
 
     def trends(self, query):
         n = 40 if self.scene == "empty" else 360
@@ -125,11 +129,19 @@ class World:
         return {"total": len(self.rows), "matched": len(rows), "offset": offset, "limit": limit, "rows": rows[offset: offset + limit], "silent": ["n3"] if self.scene == "ill" else []}
 
     def tenants(self, query):
-        def top(field):
-            return sorted((row for row in self.rows if row[field]), key=lambda row: -row[field])[:5]
+        return {"fullest": sorted((row for row in self.rows if row["size"]), key=lambda row: -row["size"])[:5]}
 
-        states = [row["state"] for row in self.rows]
-        return {"unavailable": states.count("leaderless"), "under_replicated": states.count("degraded"), "busiest": top("rate"), "fullest": top("size")}
+    def events(self, query):
+        happened = [
+            ("deletion", "orders-a lost 4210 keys after revision 48100, and has 12", {"keyspace": "orders-a", "keyspace_id": 3, "revision": 48_100}),
+            ("change", f"Retire {HOSTILE[0]}{HOSTILE[-1]}", {"operator": "ann"}),
+            ("problem-ended", "ended after 4 min: n3 keeps pausing: it did not run 3 times in 24 s, for up to 3.0 s", {}),
+            ("elections", "n1 won 71 elections within 1.2 s", {}),
+            ("store-down", "n3 does not respond to n1", {}),
+        ]
+        events = [{"at_ms": NOW_MS - 90_000 * n, "kind": kind, "text": text, **more} for n, (kind, text, more) in enumerate(happened)]
+        gaps = ["any unreplicated events of n3, from which no answer came"] if self.scene == "ill" else []
+        return {"events": [] if self.scene == "empty" else events, "older": None, "gaps": gaps}
 
     def store_drain(self, query):
         found = {"replicas": 215, "replicas_to_move": 0, "leaders_to_move": 71, "would_fail": 0, "groups": [], "reasons": []}

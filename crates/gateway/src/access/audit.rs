@@ -105,9 +105,8 @@ pub(crate) async fn finish(auditor: &dyn Auditor, record: Record) {
 /// Returns the recorder of the rewinds that `call` writes to `keyspace`. They are changes, although the call is addressed to a
 /// keyspace.
 pub(crate) fn of_rewinds(auditor: Arc<dyn Auditor>, call: Audited, keyspace: String) -> RewindAudit {
-    RewindAudit(Arc::new(move |to_revision| {
-        let target = to_revision.map(|revision| format!(",to_revision:{revision}")).unwrap_or_default();
-        let summary = Some(format!("keyspace:\"{}\"{target}", keyspace.escape_default()));
+    RewindAudit(Arc::new(move |described| {
+        let summary = Some(format!("keyspace:\"{}\"{described}", keyspace.escape_default()));
         let (auditor, mut record) = (Arc::clone(&auditor), Record { summary, ..Record::from(call.clone()) });
         Box::pin(async move {
             auditor.begin(&mut record).await?;

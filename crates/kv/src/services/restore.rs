@@ -16,7 +16,7 @@ use pontoon_proto::v1::{
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::rewind_audit::audited;
+use super::rewind_audit::{audited, describe};
 use super::session::Session;
 use super::{EtcdServices, blocking, compat};
 use crate::archive::term_base_now;
@@ -272,11 +272,11 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     async fn rewrite(&self, request: Request<RewriteRequest>) -> Result<Response<RewriteResponse>, Status> {
         let session = self.session(request.metadata(), request.extensions()).await?;
         let audit = request.extensions().get().cloned();
-        let RewriteRequest { txn: encoded, step } = request.into_inner();
+        let described = describe(request.get_ref());
+        let RewriteRequest { txn: encoded, step, .. } = request.into_inner();
         if let Some(step) = step {
             let audit = audit.filter(|_| step.action() == RewindAction::Publish);
-            let rewind =
-                Some(audited(audit, Some(step.to_revision), self.rewind_step(&session, step)).await?);
+            let rewind = Some(audited(audit, described, self.rewind_step(&session, step)).await?);
             return Ok(Response::new(RewriteResponse { rewind, ..RewriteResponse::default() }));
         }
         if encoded.len() > REWRITE_BYTES_MAX {
@@ -290,7 +290,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         if txn::puts(&txn) {
             self.check_rewind_fits(&session, txn.encoded_len() as u64)?;
         }
-        let response = audited(audit, None, self.execute_past_quota(&session, txn)).await?;
+        let response = audited(audit, described, self.execute_past_quota(&session, txn)).await?;
         Ok(Response::new(RewriteResponse { txn: response.encode_to_vec().into(), rewind: None }))
     }
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::context;
 
 /// The number of times that the simulated clock may be read at one instant. The clock advances only while everything
-/// waits, so a busy loop would stop it forever.
-const READS_PER_INSTANT_MAX: u32 = 100_000;
+/// waits, so a busy loop would stop it forever. The 30,000 replicas of the largest scenario all read it at each tick.
+const READS_PER_INSTANT_MAX: u32 = 5_000_000;
 
 /// The time at which every simulation begins: 2030-01-01T00:00:00Z.
 const WALL_CLOCK_START: Duration = Duration::from_secs(1_893_456_000);

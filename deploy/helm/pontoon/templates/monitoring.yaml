@@ -27,6 +27,11 @@ spec:
       # The alerts expect one job for each cluster, with a name that begins with `pontoon`.
       relabelings:
         - { action: replace, targetLabel: job, replacement: "pontoon/{{ .Release.Namespace }}/{{ .Release.Name }}" }
+    - port: metrics
+      {{- $_ := set $endpoint "params" (dict "of" (list "tenants")) }}
+      {{- with include "pontoon.overridden" (list $endpoint .Values.monitoring.endpoint) | fromJson }}{{ toYaml . | nindent 6 }}{{ end }}
+      relabelings:
+        - { action: replace, targetLabel: job, replacement: "tenants-of-pontoon/{{ .Release.Namespace }}/{{ .Release.Name }}" }
 {{- end }}
 {{- if .Values.monitoring.alerts }}
 ---

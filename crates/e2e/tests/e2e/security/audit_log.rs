@@ -169,8 +169,16 @@ async fn every_rewind_is_recorded_with_its_operator_and_without_its_keys() {
     }
     // One of the stores has no replica, and forwards.
     for (store, revision) in [(0, 3), (1, 2), (0, 1)] {
-        cluster.cli(store).done(&["keyspace", "rewind", "shop", "--at", &revision.to_string()]);
-        let record = cli.record("Restore/Rewrite", &format!("\"shop\",to_revision:{revision}"), "Ok").await;
+        cluster.cli(store).done(&[
+            "keyspace",
+            "rewind",
+            "shop",
+            "--prefix=sec",
+            "--at",
+            &revision.to_string(),
+        ]);
+        let request = format!("\"shop\",to_revision:{revision},prefix:\"sec\"");
+        let record = cli.record("Restore/Rewrite", &request, "Ok").await;
         assert_eq!(record["role"], "admin", "{record}");
     }
     assert!(cli.audit().iter().all(|record| !record.to_string().contains("secret-key")));
