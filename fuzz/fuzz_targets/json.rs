@@ -1,4 +1,4 @@
-//! Fuzzes the JSON gateway with arbitrary bytes as a request body, a response and WebSocket frames.
+//! Fuzzes the JSON gateway with arbitrary bytes as a request body and as a response.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -124,10 +124,7 @@ fn unless<T>(code: Code, result: std::result::Result<T, CallError>) -> Result<()
 impl Cluster {
     /// The certificates of the CAs that sign the stores' certificates, in PEM. A CA file may also hold a key, which is left out.
     pub fn ca(&self) -> String {
-        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-        const END: &str = "-----END CERTIFICATE-----";
-        let blocks = self.files[0].split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
-        blocks.map(|(base64, _)| format!("{BEGIN}{base64}{END}\n")).collect()
+        pontoon_tls::Summary::only_certificates(self.files[0].as_bytes()).unwrap_or_default()
     }
 
     pub async fn describe(&self, name: &str) -> Result<Option<Described>> {

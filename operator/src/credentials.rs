@@ -20,7 +20,7 @@ use crate::layout::{self, Contents};
 use crate::objects::Owned;
 use crate::pass::Pass;
 use crate::resource::{Certificate, Layout};
-use crate::units::{self, hex};
+use crate::units::{self};
 
 /// The default common name of a client certificate. The user `root` exists in every keyspace that has
 /// authentication enabled.
@@ -35,9 +35,9 @@ struct Held {
 impl Held {
     /// Reads the first certificate of `certificates`. `None` if it is malformed or `key` is not its key.
     fn parse(certificates: &str, key: String) -> Option<Self> {
-        const END: &str = "-----END CERTIFICATE-----\n";
-        let certificate = certificates.split_inclusive(END).next()?.to_owned();
-        let (summary, der) = Summary::read_pem(certificate.as_bytes())?.pop()?;
+        let (summary, der) = Summary::read_pem(certificates.as_bytes())?.into_iter().next()?;
+        let unix = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+        let certificate = pem::encode_config(&pem::Pem::new("CERTIFICATE", der.clone()), unix);
         let public_key = KeyPair::from_pem(&key).ok()?.subject_public_key_info();
         let entry = KeyspaceCertificate {
             key_sha256: summary.key.to_vec().into(),
@@ -53,7 +53,7 @@ impl Held {
     }
 
     fn id(&self) -> String {
-        hex(&self.entry.key_sha256)
+        hex::encode(&self.entry.key_sha256)
     }
 }
 
@@ -105,12 +105,12 @@ pub async fn revoke(pass: &mut Pass<'_>, keyspaces: &[Described], keys: &[String
         // One revocation covers all keyspaces. If the main keyspace was deleted or replaced, only the shards list the key.
         let found = keyspaces.iter().find_map(|described| {
             let listed =
-                described.certificates.iter().find(|it| !it.revoked && hex(&it.key_sha256) == *key)?;
+                described.certificates.iter().find(|it| !it.revoked && hex::encode(&it.key_sha256) == *key)?;
             Some((&described.keyspace.name, listed))
         });
         if let Some((keyspace, listed)) = found {
             pass.cluster.revoke(keyspace, listed).await?;
-            tracing::info!(keyspace, id = hex(&listed.key_sha256[..8]), "revoked a certificate");
+            tracing::info!(keyspace, id = hex::encode(&listed.key_sha256[..8]), "revoked a certificate");
         }
     }
     pass.resource.status.certificates.retain(|record| !keys.contains(&record.key_sha256));

@@ -58,9 +58,7 @@ impl Webhook {
     fn path(&self) -> anyhow::Result<String> {
         let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &read(&self.admin_key)?);
         let tag = ring::hmac::sign(&key, b"evictions");
-        Ok(std::iter::once("/".to_owned())
-            .chain(tag.as_ref().iter().map(|byte| format!("{byte:02x}")))
-            .collect())
+        Ok(format!("/{}", hex::encode(tag)))
     }
 
     /// Writes the CA and the path into the webhook's configuration, unless they are there. The chart cannot, because it may not

@@ -12,7 +12,6 @@
 
 use ring::digest::{SHA256, digest};
 
-use crate::units::hex;
 
 const LABEL_BYTES_MAX: usize = 63;
 const TAG_BYTES: usize = 8;
@@ -26,7 +25,7 @@ pub struct Tenant<'a> {
 }
 
 fn hash(text: &str, bytes: usize) -> String {
-    hex(&digest(&SHA256, text.as_bytes()).as_ref()[..bytes])
+    hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..bytes])
 }
 
 impl Tenant<'_> {

@@ -27,19 +27,10 @@ impl Size {
 }
 
 fn quantity(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let unit = unit.strip_suffix('B').unwrap_or(unit);
-    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |prefix| (prefix, 1024.0));
-    let power = match prefix {
-        "" if unit.is_empty() => 0,
-        "k" | "K" => 1,
-        "M" => 2,
-        "G" => 3,
-        "T" => 4,
-        _ => return None,
-    };
-    let bytes = (number.trim().parse::<f64>().ok()? * base.powi(power)).ceil();
-    (0.0..i64::MAX as f64).contains(&bytes).then_some(bytes as u64)
+    // parse-size ignores case, but in a quantity `m` is a thousandth.
+    let unit = text.trim_start_matches(|c: char| !c.is_alphabetic()).trim_end_matches('B');
+    let is_known = ["", "k", "K", "M", "G", "T", "ki", "Ki", "Mi", "Gi", "Ti"].contains(&unit);
+    parse_size::parse_size(text).ok().filter(|bytes| is_known && i64::try_from(*bytes).is_ok())
 }
 
 /// Parses a duration such as `90s`, `1h30m` or `365d`, of at most ten years.
@@ -59,10 +50,6 @@ pub fn now() -> i64 {
 
 pub fn time(seconds: i64) -> Time {
     Time(Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX))
-}
-
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

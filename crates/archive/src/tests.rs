@@ -11,6 +11,7 @@ use pontoon_kv::archive::Moment;
 use pontoon_kv::internal::log::CONTROLLED_LOG_MAGIC;
 use pontoon_node::meta::Registry;
 use pontoon_proto::v1::LogEntry;
+use pontoon_testing::Random;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
@@ -23,20 +24,8 @@ use crate::format::segment::{self, Method, Segment, Summary};
 use crate::format::timeline::Sample;
 use crate::{Catalogue, Download, Inventory, Kind, Piece, SavedGroup, Until, assemble, verify_batches};
 
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn new() -> Self {
-        Self(std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number")))
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
+fn seeded() -> Random {
+    Random(std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number")))
 }
 
 async fn names(bucket: &Bucket) -> Vec<String> {
@@ -93,7 +82,7 @@ async fn restored(bucket: &Bucket, group: u64, until: Until) -> Result<Vec<u8>, 
 async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
     const KEEP: u64 = 40;
     // With the default registry, pruning treats no group as deleted.
-    let (bucket, mut random, registry) = (bucket(), Random::new(), Registry::default());
+    let (bucket, mut random, registry) = (bucket(), seeded(), Registry::default());
     // The last index of each log at each second.
     let (mut history, mut counts) = (BTreeMap::<(u64, u64), u64>::new(), Vec::new());
     for second in 10..400 {
@@ -308,7 +297,7 @@ fn reseal(name: &str, object: &mut [u8]) -> Option<()> {
 
 #[tokio::test]
 async fn mutated_objects_are_detected_and_never_panic() {
-    let (mut random, root) = (Random::new(), bucket());
+    let (mut random, root) = (seeded(), bucket());
     load(&root, &Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/golden/backup-3/continuous"))
         .await;
     let history = root.below(&crate::histories(&root).await.expect("a history")[0].name);

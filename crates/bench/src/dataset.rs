@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use http::HeaderValue;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 use super::Load;
 
@@ -10,22 +12,18 @@ const VALUES: usize = 1024;
 
 /// The SplitMix64 generator: one addition and a few shifts per number.
 #[derive(Clone, Debug)]
-pub(super) struct Random(u64);
+pub(super) struct Random(SplitMix64);
 
 impl Random {
     /// Returns a generator for stream number `stream` of `seed`.
     pub(super) fn new(seed: u64, stream: u64) -> Self {
-        let mut random = Self(seed ^ stream.wrapping_mul(0xd134_2543_de82_ef95));
+        let mut first = SplitMix64::seed_from_u64(seed ^ stream.wrapping_mul(0xd134_2543_de82_ef95));
         // Advance once, because the initial states of neighbouring streams differ in only a few bits.
-        Self(random.next())
+        Self(SplitMix64::seed_from_u64(first.next_u64()))
     }
 
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     /// A number in `[0, below)`.

@@ -1,14 +1,17 @@
-//! A minimal HTTP/1.1 client for the JSON gateway. It reads each response in full, but checks only its status.
+//! An HTTP/1.1 client for the JSON gateway. It reads each response in full, but checks only its status.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::{Buf as _, BytesMut};
+use http::header::{CONTENT_TYPE, HOST};
+use http::{Request, StatusCode};
+use http_body_util::BodyExt as _;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
 use pontoon_cluster::Endpoint;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::wire::Keyspace;
 use pontoon_cli::tools::Dialer;
@@ -48,15 +51,13 @@ pub(super) fn renewal(if_there: &PutRequest, else_read: &RangeRequest) -> String
 pub(super) struct Caller {
     dialer: Dialer,
     address: Endpoint,
-    stream: Option<pontoon_tls::Stream>,
-    request: String,
-    come: BytesMut,
+    host: String,
+    connection: Option<SendRequest<String>>,
 }
 
 impl Caller {
     pub(super) fn new(dialer: &Dialer, address: &Endpoint) -> Self {
-        let (dialer, address) = (dialer.clone(), address.clone());
-        Self { dialer, address, stream: None, request: String::new(), come: BytesMut::new() }
+        Self { dialer: dialer.clone(), address: address.clone(), host: address.to_string(), connection: None }
     }
 
     /// Posts `body` and reads the entire response.
@@ -69,111 +70,49 @@ impl Caller {
         keyspace: Keyspace<'_>,
         body: &str,
     ) -> Result<(), Cow<'static, str>> {
-        self.request.clear();
-        let _ = write!(
-            self.request,
-            "POST {path} HTTP/1.1\r\nHost: {}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n",
-            self.address,
-            body.len()
-        );
+        let mut request =
+            Request::post(path).header(HOST, &self.host).header(CONTENT_TYPE, "application/json");
         if let Some((name, value)) = keyspace {
-            let _ = write!(self.request, "Grpc-Metadata-{name}: {}\r\n", value.to_str().unwrap_or_default());
+            request = request.header(format!("grpc-metadata-{name}"), value.to_str().unwrap_or_default());
         }
-        self.request.push_str("\r\n");
-        self.request.push_str(body);
+        let request = request.body(body.to_owned()).map_err(|error| error.to_string())?;
         // Take the connection out of `self`, so that a cancelled call drops it and does not leave it
         // half-used.
-        let mut stream = match self.stream.take() {
-            Some(stream) => stream,
-            None => {
-                self.come.clear();
-                self.dialer.socket(&self.address).await.map_err(|e| e.to_string())?
-            }
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.connect().await.map_err(|error| error.to_string())?,
         };
-        stream.write_all(self.request.as_bytes()).await.map_err(|e| e.to_string())?;
-        let answered = self.answer(&mut stream).await?;
-        self.stream = Some(stream);
-        answered
-    }
-
-    /// Reads one response. The outer error is a connection error, and the inner one an error response.
-    async fn answer(
-        &mut self,
-        stream: &mut pontoon_tls::Stream,
-    ) -> Result<Result<(), Cow<'static, str>>, Cow<'static, str>> {
-        let head = loop {
-            if let Some(end) = self.come.windows(4).position(|end| end == b"\r\n\r\n") {
-                break self.come.split_to(end + 4);
-            }
-            self.more(stream).await?;
-        };
-        let head = String::from_utf8_lossy(&head).to_ascii_lowercase();
-        let field = |name: &str| {
-            let value = head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-            value.map(str::trim)
-        };
-        let mut shown = Vec::new();
-        if field("transfer-encoding").is_some_and(|coding| coding.ends_with("chunked")) {
-            loop {
-                let line = loop {
-                    if let Some(end) = self.come.windows(2).position(|end| end == b"\r\n") {
-                        break self.come.split_to(end + 2);
-                    }
-                    self.more(stream).await?;
-                };
-                let length = std::str::from_utf8(&line).ok().and_then(|line| {
-                    usize::from_str_radix(line.trim().split(';').next().unwrap_or_default(), 16).ok()
-                });
-                let length = length.ok_or("invalid chunk length")?;
-                self.pass(stream, length, &mut shown).await?;
-                self.pass(stream, 2, &mut Vec::new()).await?;
-                if length == 0 {
-                    break;
+        let exchange = async {
+            connection.ready().await?;
+            let (head, mut body) = connection.send_request(request).await?.into_parts();
+            let mut shown = Vec::new();
+            while let Some(frame) = body.frame().await.transpose()? {
+                if let Some(data) = frame.data_ref().filter(|_| head.status != StatusCode::OK) {
+                    shown.extend(data.iter().take(SHOWN_BYTES - shown.len()));
                 }
             }
-        } else {
-            let length = field("content-length").and_then(|length| length.parse().ok());
-            self.pass(stream, length.ok_or("the response has no length")?, &mut shown).await?;
+            hyper::Result::Ok((head.status, shown))
+        };
+        let (status, shown) = exchange.await.map_err(|error| error.to_string())?;
+        self.connection = Some(connection);
+        match status {
+            StatusCode::OK => Ok(()),
+            _ => Err(format!("{}: {}", status.as_u16(), String::from_utf8_lossy(&shown).trim()).into()),
         }
-        let status = head.split_whitespace().nth(1).unwrap_or_default();
-        Ok(match status {
-            "200" => Ok(()),
-            _ => Err(format!("{status}: {}", String::from_utf8_lossy(&shown).trim()).into()),
-        })
     }
 
-    /// Skips `length` bytes of the body, keeping the first ones in `shown` for an error text.
-    async fn pass(
-        &mut self,
-        stream: &mut pontoon_tls::Stream,
-        mut length: usize,
-        shown: &mut Vec<u8>,
-    ) -> Result<(), Cow<'static, str>> {
-        while length > 0 {
-            if self.come.is_empty() {
-                self.more(stream).await?;
-            }
-            let passed = self.come.len().min(length);
-            let room = SHOWN_BYTES.saturating_sub(shown.len()).min(passed);
-            shown.extend_from_slice(&self.come[..room]);
-            self.come.advance(passed);
-            length -= passed;
-        }
-        Ok(())
-    }
-
-    async fn more(&mut self, stream: &mut pontoon_tls::Stream) -> Result<(), Cow<'static, str>> {
-        self.come.reserve(16 << 10);
-        match stream.read_buf(&mut self.come).await {
-            Ok(0) => Err("the store has closed the connection".into()),
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string().into()),
-        }
+    async fn connect(&self) -> anyhow::Result<SendRequest<String>> {
+        let socket = self.dialer.socket(&self.address).await?;
+        let (sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
+        tokio::spawn(connection);
+        Ok(sender)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;

@@ -1,16 +1,15 @@
-//! The HTTP client: hyper, with rustls and ring for TLS, as in the rest of Pontoon. It uses the environment's HTTP proxies,
-//! and follows redirects.
+//! The HTTP client: reqwest, with the TLS provider of the rest of Pontoon.
 //!
-//! `object_store` 0.14 has its own client, built on reqwest 0.13, which is not used for four reasons:
+//! `object_store` 0.14 can configure reqwest itself, but that client does not fit:
 //!
 //! - Its timeouts do not depend on the request's size, and run during the upload. A timeout that detects a hung
 //!   server would abort large uploads on slow links.
 //! - It drops the signature at a redirect to another host, which S3 uses for new buckets.
 //! - To use ring, it needs a process-wide default crypto provider, which a library should not install.
-//! - It adds six crates to the binary, among them `tower-http`.
 
+use std::error::Error;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,27 +18,19 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use http::header::{AUTHORIZATION, HOST, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
+use http::header::{AUTHORIZATION, HOST, LOCATION};
 use http::{HeaderValue, StatusCode, Uri};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::rt::{Read, ReadBufCursor, Write};
-use hyper_util::client::legacy::connect::{Connected, Connection};
-use hyper_util::client::legacy::{Client, Error as ClientError};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use http_body::{Body, Frame, SizeHint};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
-    HttpResponseBody, HttpService,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+    HttpService,
 };
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::time::Sleep;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tokio_util::either::Either;
-use tower::Service;
 
 use crate::Env;
 use crate::proxy::Proxies;
@@ -56,19 +47,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const REDIRECTS_MAX: usize = 5;
 
-/// The usual paths of the system's CA bundle.
-const BUNDLES: [&str; 5] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-
 /// Creates the HTTP clients through which `object_store` reaches a service.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    tls: Result<TlsConnector, Arc<str>>,
+    client: reqwest::Client,
+    /// The reason why the client trusts no CA.
+    no_roots: Option<String>,
     proxies: Arc<Proxies>,
 }
 
@@ -81,55 +65,95 @@ impl std::fmt::Debug for Connector {
 impl Connector {
     /// Trusts the CA bundle that the environment names, or else the system's. Fails if a proxy setting is invalid.
     pub(crate) fn new(env: &Env<'_>) -> Result<Self, String> {
-        let named = ["AWS_CA_BUNDLE", "SSL_CERT_FILE"]
-            .into_iter()
-            .find_map(|name| env(name).filter(|f| !f.is_empty()));
-        let usual = || BUNDLES.iter().map(PathBuf::from).find(|path| path.exists());
-        let tls = match named.map(PathBuf::from).or_else(usual) {
-            Some(path) => connector_trusting(&path).map_err(|error| format!("{}: {error}", path.display())),
-            None => Err("no CA bundle was found; install ca-certificates, or set SSL_CERT_FILE".to_owned()),
-        };
-        Ok(Self { tls: tls.map_err(Arc::from), proxies: Arc::new(Proxies::new(env)?) })
+        let (roots, proxies) = (roots(env), Arc::new(Proxies::new(env)?));
+        let no_roots = roots.as_ref().err().cloned();
+        let tls = ClientConfig::builder_with_provider(pontoon_tls::provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots.unwrap_or_else(|_| RootCertStore::empty()))
+            .with_no_client_auth();
+        let selector = Arc::clone(&proxies);
+        let client = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .proxy(reqwest::Proxy::custom(move |url| selector.of(&url.as_str().parse().ok()?).cloned()))
+            .dns_resolver(Resolver)
+            .redirect(reqwest::redirect::Policy::none())
+            .user_agent(concat!("pontoon/", env!("CARGO_PKG_VERSION")))
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build();
+        Ok(Self { client: client.map_err(|error| error.to_string())?, no_roots, proxies })
     }
 
     /// Fails if `endpoint` needs TLS and there is no usable CA bundle. Without an endpoint, the service's own is meant.
     pub(crate) fn reaching(self, endpoint: Option<&str>) -> Result<Self, String> {
-        match &self.tls {
-            Err(why) if !endpoint.is_some_and(|url| url.starts_with("http://")) => Err(why.to_string()),
+        match &self.no_roots {
+            Some(why) if !endpoint.is_some_and(|url| url.starts_with("http://")) => Err(why.clone()),
             _ => Ok(self),
         }
     }
+
+    /// Classifies an error for the retry logic, and removes its URL, which may hold a signature.
+    fn failure(&self, uri: &Uri, error: reqwest::Error) -> HttpError {
+        if !error.is_connect() {
+            return HttpError::new(HttpErrorKind::Request, error.without_url());
+        }
+        let error = error.without_url();
+        let cause = std::iter::successors(Some::<&dyn Error>(&error), |error| (*error).source()).last();
+        let why = match (&self.no_roots, self.proxies.of(uri).zip(cause)) {
+            (Some(why), _) if uri.scheme_str() == Some("https") => why.clone(),
+            (_, Some((proxy, cause))) => {
+                format!("through the proxy {}: {cause}", proxy.origin().ascii_serialization())
+            }
+            _ => return HttpError::new(HttpErrorKind::Connect, error),
+        };
+        HttpError::new(HttpErrorKind::Connect, io::Error::other(why))
+    }
 }
 
-/// Builds a TLS connector that trusts the CAs in a file. Skips certificates that rustls cannot parse, which system bundles often
-/// contain.
-fn connector_trusting(path: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
+/// Returns the trusted CAs. Skips certificates that rustls cannot parse, which system bundles often contain.
+fn roots(env: &Env<'_>) -> Result<RootCertStore, String> {
+    let named =
+        ["AWS_CA_BUNDLE", "SSL_CERT_FILE"].into_iter().find_map(|name| env(name).filter(|f| !f.is_empty()));
     let mut roots = RootCertStore::empty();
-    let found = CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>()?;
-    if roots.add_parsable_certificates(found).0 == 0 {
-        return Err("it has no certificate that can be used (PEM)".into());
+    let if_empty = if let Some(path) = named {
+        let text =
+            pontoon_platform::text::read(Path::new(&path)).map_err(|error| format!("{path}: {error}"))?;
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+        roots.add_parsable_certificates(found.map_err(|error| format!("{path}: {error}"))?);
+        format!("{path}: it has no certificate that can be used (PEM)")
+    } else {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        "no CA bundle was found; install ca-certificates, or set SSL_CERT_FILE".to_owned()
+    };
+    if roots.is_empty() { Err(if_empty) } else { Ok(roots) }
+}
+
+/// Resolves host names, including the subdomains of `localhost`, which not every system resolver does.
+struct Resolver;
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let address = format!("{}:0", name.as_str());
+            let addresses: Addrs = match pontoon_tls::internal::loopback_addresses(&address) {
+                Some(loopback) => Box::new(loopback.into_iter()),
+                None => Box::new(tokio::net::lookup_host(address).await?),
+            };
+            Ok(addresses)
+        })
     }
-    let config = ClientConfig::builder_with_provider(pontoon_tls::provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(TlsConnector::from(Arc::new(config)))
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .build(self.clone());
         let (has_responded, first_request) = (AtomicBool::new(false), OnceLock::new());
-        Ok(HttpClient::new(Requests { client, connector: self.clone(), has_responded, first_request }))
+        Ok(HttpClient::new(Requests { connector: self.clone(), has_responded, first_request }))
     }
 }
 
 #[derive(Debug)]
 struct Requests {
-    client: Client<Connector, HttpRequestBody>,
     connector: Connector,
     /// Whether the service has sent any response, even an error. From then on, a failure counts as an outage.
     has_responded: AtomicBool,
@@ -137,22 +161,20 @@ struct Requests {
 }
 
 impl Requests {
-    async fn send(&self, mut request: HttpRequest) -> Result<http::Response<Incoming>, HttpError> {
-        let proxy =
-            self.connector.proxies.of(request.uri()).filter(|_| request.uri().scheme_str() == Some("http"));
-        if let Some(login) = proxy.and_then(|proxy| proxy.authorization.clone()) {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, login);
-        }
+    async fn send(&self, request: &HttpRequest) -> Result<http::Response<reqwest::Body>, HttpError> {
         let sends = request.body().content_length() as u64;
         let timeout = READ_TIMEOUT + Duration::from_secs(sends / UPLOAD_BYTES_PER_SECOND_MIN);
         let first_request = self.first_request.get_or_init(Instant::now);
-        let response = tokio::time::timeout(timeout, self.client.request(request)).await;
+        let response = async {
+            self.connector.client.execute(request.clone().map(reqwest::Body::wrap).try_into()?).await
+        };
+        let response = tokio::time::timeout(timeout, response).await;
         let has_responded = matches!(response, Ok(Ok(_)));
         let may_retry = self.has_responded.fetch_or(has_responded, Ordering::Relaxed)
             || first_request.elapsed() < FIRST_RETRY_TIMEOUT;
         let error = match response {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) => HttpError::new(kind(&error), error),
+            Ok(Ok(response)) => return Ok(response.into()),
+            Ok(Err(error)) => self.connector.failure(request.uri(), error),
             Err(_elapsed) => timed_out(timeout),
         };
         // `object_store` does not retry an error of an unknown kind.
@@ -163,15 +185,13 @@ impl Requests {
 #[async_trait]
 impl HttpService for Requests {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let agent = HeaderValue::from_static(concat!("pontoon/", env!("CARGO_PKG_VERSION")));
-        request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        let mut response = self.send(request.clone()).await?;
+        let mut response = self.send(&request).await?;
         for _ in 0..REDIRECTS_MAX {
             let is_redirect = [301, 302, 307, 308].contains(&response.status().as_u16());
             let location = response.headers().get(LOCATION).filter(|_| is_redirect);
             let Some(next) = location.and_then(|location| redirected(&request, location)) else { break };
             request = next;
-            response = self.send(request.clone()).await?;
+            response = self.send(&request).await?;
         }
         mark_retryable(response.map(|body| HttpResponseBody::new(TimeoutBody { body, timeout: None }))).await
     }
@@ -208,8 +228,7 @@ fn redirected(request: &HttpRequest, location: &HeaderValue) -> Option<HttpReque
         request.headers().get(AUTHORIZATION).is_some_and(|value| value.as_bytes().starts_with(b"AWS4-"));
     if to.authority() != from.authority() && !is_signed {
         let kept = |name: &str| {
-            name.starts_with("content-")
-                || ["range", "user-agent", "x-ms-version", "x-ms-blob-type"].contains(&name)
+            name.starts_with("content-") || ["range", "x-ms-version", "x-ms-blob-type"].contains(&name)
         };
         let headers = request.headers().iter().filter(|(name, _)| kept(name.as_str()));
         *next.headers_mut() = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -220,11 +239,6 @@ fn redirected(request: &HttpRequest, location: &HeaderValue) -> Option<HttpReque
     Some(next)
 }
 
-/// Classifies an error for the retry logic.
-fn kind(error: &ClientError) -> HttpErrorKind {
-    if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request }
-}
-
 fn timed_out(timeout: Duration) -> HttpError {
     let error =
         io::Error::new(io::ErrorKind::TimedOut, format!("the server has sent no data for {timeout:?}"));
@@ -233,7 +247,7 @@ fn timed_out(timeout: Duration) -> HttpError {
 
 /// A response body with a read timeout.
 struct TimeoutBody {
-    body: Incoming,
+    body: reqwest::Body,
     /// The timer of the read timeout, which runs while no data arrives.
     timeout: Option<Pin<Box<Sleep>>>,
 }
@@ -264,82 +278,10 @@ impl Body for TimeoutBody {
     }
 }
 
-/// Opens TCP and TLS connections.
-impl Service<Uri> for Connector {
-    type Response = HyperStream;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<HyperStream>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move {
-            let dialled = tokio::time::timeout(CONNECT_TIMEOUT, dial(&uri, connector)).await;
-            dialled.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
-        })
-    }
-}
-
-async fn dial(uri: &Uri, Connector { tls, proxies }: Connector) -> io::Result<HyperStream> {
-    let host = uri.host().ok_or_else(|| io::Error::other("an address without a host"))?;
-    let encrypted = uri.scheme_str() == Some("https");
-    let port = uri.port_u16().unwrap_or(if encrypted { 443 } else { 80 });
-    let (target, proxy) = (format!("{host}:{port}"), proxies.of(uri));
-    let mut tcp = match proxy {
-        Some(proxy) => pontoon_tls::dial(&proxy.address, None)
-            .await
-            .map_err(|error| io::Error::other(format!("the proxy {}: {error}", proxy.address)))?,
-        None => pontoon_tls::dial(&target, None).await?,
-    };
-    if !encrypted {
-        return Ok(HyperStream(TokioIo::new(Either::Left(tcp)), proxy.is_some()));
-    }
-    if let Some(proxy) = proxy {
-        proxy.tunnel(&mut tcp, &target).await?;
-    }
-    let tls = tls.map_err(|why| io::Error::other(why.to_string()))?;
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    Ok(HyperStream(TokioIo::new(Either::Right(tls.connect(name, tcp).await?)), false))
-}
-
-/// A connection, adapted to hyper's traits, and whether its requests go to a proxy in the clear.
-pub(crate) struct HyperStream(TokioIo<Either<pontoon_tls::Stream, TlsStream<pontoon_tls::Stream>>>, bool);
-
-impl Connection for HyperStream {
-    fn connected(&self) -> Connected {
-        Connected::new().proxy(self.1)
-    }
-}
-
-impl Read for HyperStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: ReadBufCursor<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
-    }
-}
-
-impl Write for HyperStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use object_store::client::HttpRequestBody;
+
     use super::*;
 
     #[test]

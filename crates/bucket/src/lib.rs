@@ -26,7 +26,7 @@
 //! `bucket` objects · `directory` local files · `bucket::codec` stored bytes · `compress` compression · `seal` encryption ·
 //! `bucket::data_keys` envelope encryption · `keyring` keys in memory · `error` error messages.
 //!
-//! The crate `object_store` implements the protocols. `http.rs` says why its HTTP client is not used.
+//! The crate `object_store` implements the protocols. `http.rs` says why it configures the HTTP client itself.
 
 mod access;
 mod bucket;

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use configparser::ini::Ini;
+
 use crate::Env;
 
 /// The settings of one profile, from both files. The credentials file takes precedence.
@@ -29,21 +31,22 @@ impl Profile {
             let at_home =
                 || Some(PathBuf::from(env("HOME")?).join(".aws").join(usual)).filter(|path| path.exists());
             let Some(path) = named.or_else(at_home) else { return Ok(None) };
-            match pontoon_platform::text::read(&path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-                read => read.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display())),
-            }
+            let parsed = match pontoon_platform::text::read(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+                read => read.map_err(|error| error.to_string()).and_then(parse),
+            };
+            parsed.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display()))
         };
         let mut settings = BTreeMap::new();
-        if let Some(text) = read("AWS_CONFIG_FILE", "config")? {
+        if let Some(file) = read("AWS_CONFIG_FILE", "config")? {
             // In the config file, a section is named `profile NAME`. Only `default` may also go without that prefix.
             if name == "default" {
-                settings.extend(section_of(&text, &name));
+                settings.extend(section_of(&file, &name));
             }
-            settings.extend(section_of(&text, &format!("profile {name}")));
+            settings.extend(section_of(&file, &format!("profile {name}")));
         }
-        if let Some(text) = read("AWS_SHARED_CREDENTIALS_FILE", "credentials")? {
-            settings.extend(section_of(&text, &name));
+        if let Some(file) = read("AWS_SHARED_CREDENTIALS_FILE", "credentials")? {
+            settings.extend(section_of(&file, &name));
         }
         Ok(Self { name, settings })
     }
@@ -53,26 +56,22 @@ impl Profile {
     }
 }
 
-/// Parses the settings of one section. A line that is indented further than the setting before it belongs to that setting's
-/// nested block, and is skipped.
-fn section_of(text: &str, wanted: &str) -> BTreeMap<String, String> {
-    let (mut inside, mut setting_indent) = (false, None);
-    let mut settings = BTreeMap::new();
-    for line in text.lines() {
-        let (indent, line) = (line.len() - line.trim_start().len(), line.trim());
-        if line.starts_with(['#', ';']) || setting_indent.is_some_and(|outer| indent > outer) {
-            continue;
-        }
-        if let Some((header, _comment)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
-            (inside, setting_indent) = (header.split_whitespace().eq(wanted.split_whitespace()), None);
-        } else if let Some((name, value)) = line.split_once('=') {
-            setting_indent = Some(indent);
-            if inside {
-                settings.insert(name.trim().to_ascii_lowercase(), value.trim().to_owned());
-            }
-        }
-    }
-    settings
+/// Parses a file. A setting's nested block becomes part of its value, and a value may hold `#` and `;`.
+fn parse(text: String) -> Result<Ini, String> {
+    let mut file = Ini::new_cs();
+    file.set_default_section("");
+    file.set_multiline(true);
+    file.set_inline_comment_symbols(Some(&[]));
+    file.read(text)?;
+    Ok(file)
+}
+
+/// Returns the settings of one section.
+fn section_of(file: &Ini, wanted: &str) -> BTreeMap<String, String> {
+    let sections = file.get_map_ref().iter();
+    let sections = sections.filter(|(header, _)| header.split_whitespace().eq(wanted.split_whitespace()));
+    let settings = sections.flat_map(|(_, settings)| settings);
+    settings.filter_map(|(name, value)| Some((name.to_ascii_lowercase(), value.clone()?))).collect()
 }
 
 #[cfg(test)]
@@ -103,8 +102,8 @@ mod tests {
         assert_eq!(all, [Some("A"), Some("s=/+"), Some("eu-1")]);
         let named = load(Some("b"));
         assert_eq!((named.get("aws_access_key_id"), named.get("region")), (Some("B"), Some("x")));
-        let indented =
-            section_of("[a] # a comment\n  region = x\n  s3 =\n    region = no\n  output = json\n", "a");
+        let indented = "[a] # a comment\n  region = x\n  s3 =\n    region = no\n  output = json\n";
+        let indented = section_of(&parse(indented.to_owned()).expect("valid"), "a");
         assert_eq!((indented["region"].as_str(), indented["output"].as_str()), ("x", "json"));
         assert_eq!(load(Some("c")).get("region"), None);
         assert_eq!(Profile::load(&|_| None).expect("no files").get("region"), None);

@@ -25,11 +25,11 @@ fn mock(respond: impl Fn(&str) -> String + Send + 'static) -> String {
     format!("http://{address}")
 }
 
-/// Uploads an empty object to `endpoint`, with dummy credentials and with `HTTP_PROXY` set to `proxy`.
+/// Uploads an empty object to `endpoint`, with dummy credentials and through `proxy`.
 async fn put_at(endpoint: &str, proxy: Option<String>) -> Result<(), String> {
     let env = |name: &str| match name {
         "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" => Some("dummy".to_owned()),
-        "HTTP_PROXY" => proxy.clone(),
+        "HTTP_PROXY" | "HTTPS_PROXY" => proxy.clone(),
         _ => None,
     };
     let bucket = Bucket::open(&format!("s3://b?endpoint={endpoint}").parse().expect("a place"), None, &env)
@@ -51,6 +51,20 @@ async fn uploads_have_a_checksum_and_pass_proxies_and_redirects() {
         mock(|head| ok_if(head.starts_with("put http://") && head.contains("proxy-authorization: basic")));
     let refusing = mock(|_| ok_if(false));
     assert_eq!(put_at(&refusing, Some(proxy.replace("//", "//ann:dummy@"))).await, Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tunnel_has_the_proxys_login_and_a_refusal_names_the_proxy() {
+    let (sender, heads) = std::sync::mpsc::channel();
+    let proxy = mock(move |head| {
+        let _ = sender.send(head.to_owned());
+        "407 Proxy Authentication Required".to_owned()
+    });
+    let endpoint = mock(|_| ok_if(false)).replace("http:", "https:");
+    let refused = put_at(&endpoint, Some(proxy.replace("//", "//ann:p%40ss@"))).await.expect_err("refused");
+    assert!(refused.contains(&format!("the proxy {proxy}")) && !refused.contains("ann:"), "{refused}");
+    let head = heads.recv().expect("a request");
+    assert!(head.starts_with("connect 127.0.0.1:") && head.contains("basic yw5uonbac3m="), "{head}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,12 +22,6 @@ use crate::output::{Hex, or_dash, table};
 use crate::paint::Paint;
 use crate::status::overview;
 
-/// The size of a tar header, and the unit to which a file's contents are padded.
-const BLOCK_BYTES: usize = 512;
-/// The length of the name field of a tar header, and of its field for the directory.
-const NAME_BYTES: usize = 100;
-const PREFIX_BYTES: usize = 155;
-
 /// The subcommands of `debug`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DebugCommand {
@@ -54,29 +48,31 @@ pub(crate) async fn run(DebugCommand::Bundle { file }: DebugCommand, global: &Gl
     let status =
         ask(global, Retry::Always, async |client| client.status(StatusRequest::default()).await).await?;
     let (now, names) = (SystemTime::now(), Names::of(&health.stores));
-    let mut archive =
-        Tar { bytes: Vec::new(), modified_s: now.duration_since(SystemTime::UNIX_EPOCH)?.as_secs() };
+    let mut archive = Tar {
+        builder: tar::Builder::new(Vec::new()),
+        modified_s: now.duration_since(SystemTime::UNIX_EPOCH)?.as_secs(),
+    };
     let verdict = Verdict::of(&health);
     let found = verdict.all();
     let paint = Paint { colours: false, columns: 120 };
     let summary = overview::verdict(&verdict, false, paint);
-    archive.add("", "status.txt", &overview::page(&health, &summary, &Evidence::of(&health), paint));
-    archive.add("", "problems.json", &serde_json::to_string_pretty(&found)?);
-    archive.add("", "groups-and-links.txt", &format!("{status:#?}"));
+    archive.add("", "status.txt", &overview::page(&health, &summary, &Evidence::of(&health), paint))?;
+    archive.add("", "problems.json", &serde_json::to_string_pretty(&found)?)?;
+    archive.add("", "groups-and-links.txt", &format!("{status:#?}"))?;
     let mut incomplete: Vec<_> = health.silent.iter().map(|silent| names.name(Hex(silent.store))).collect();
     let mut stores = Vec::new();
     for mut report in std::mem::take(&mut health.reports) {
         match report.debug.take() {
-            Some(debug) => add_debug(&mut archive, &report, &debug, &names),
+            Some(debug) => add_debug(&mut archive, &report, &debug, &names)?,
             None => incomplete.push(report.name.clone()),
         }
-        archive.add(&directory(&report), "health.txt", &format!("{report:#?}"));
+        archive.add(&directory(&report), "health.txt", &format!("{report:#?}"))?;
         stores.push(report.name);
     }
-    archive.add("", "cluster.txt", &format!("{:#?}", HealthResponse { group: None, ..health }));
+    archive.add("", "cluster.txt", &format!("{:#?}", HealthResponse { group: None, ..health }))?;
     let time = humantime::format_rfc3339_seconds(now).to_string().replace(['-', ':'], "");
     let file = file.unwrap_or_else(|| format!("pontoon-debug-{time}.tar").into());
-    write_new(&file, &archive.finish())
+    write_new(&file, &archive.builder.into_inner()?)
         .with_context(|| format!("cannot create the new file {}", file.display()))?;
     global.output.print(&Bundle { file, stores, incomplete }, |bundle| {
         let mut text =
@@ -96,7 +92,12 @@ fn directory(report: &StoreHealth) -> String {
     format!("stores/{}", report.name.replace(['/', '\0'], "_"))
 }
 
-fn add_debug(archive: &mut Tar, report: &StoreHealth, debug: &StoreDebug, names: &Names) {
+fn add_debug(
+    archive: &mut Tar,
+    report: &StoreHealth,
+    debug: &StoreDebug,
+    names: &Names,
+) -> std::io::Result<()> {
     let settings: Vec<_> =
         report.settings.iter().map(|setting| format!("--{}={}", setting.name, setting.value)).collect();
     let replicas = debug.replicas.iter().map(|replica| {
@@ -105,14 +106,14 @@ fn add_debug(archive: &mut Tar, report: &StoreHealth, debug: &StoreDebug, names:
         [replica.group.clone(), Hex(replica.group_id).to_string(), leader, term, commit, applied]
     });
     let directory = directory(report);
-    archive.add(&directory, "settings.txt", &settings.join("\n"));
+    archive.add(&directory, "settings.txt", &settings.join("\n"))?;
     archive.add(
         &directory,
         "raft.txt",
         &table(&["group", "id", "leader", "term>", "commit>", "applied>"], replicas),
-    );
-    archive.add(&directory, "metrics.txt", debug.metrics.trim_end());
-    archive.add(&directory, "log.txt", debug.log.trim_end());
+    )?;
+    archive.add(&directory, "metrics.txt", debug.metrics.trim_end())?;
+    archive.add(&directory, "log.txt", debug.log.trim_end())
 }
 
 /// Creates a file that only its owner can read, and removes it again if the write fails.
@@ -123,42 +124,23 @@ fn write_new(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 
 /// An archive of text files below `pontoon-debug/`, in POSIX's ustar format.
 struct Tar {
-    bytes: Vec<u8>,
+    builder: tar::Builder<Vec<u8>>,
     modified_s: u64,
 }
 
 impl Tar {
     /// Appends a file with `text` and a final line feed.
-    fn add(&mut self, directory: &str, name: &str, text: &str) {
-        let mut header = [0; BLOCK_BYTES];
-        let mut put = |at: usize, length: usize, field: &str| {
-            header[at..at + length].iter_mut().zip(field.bytes()).for_each(|(to, byte)| *to = byte);
-        };
-        put(0, NAME_BYTES, name);
-        // The mode, the owner's user and group ids, the size and the time, in octal. The checksum counts as spaces in its own sum,
-        // and the type `0` is a regular file.
-        put(
-            100,
-            57,
-            &format!(
-                "0000600\x000000000\x000000000\0{:011o}\0{:011o}\0        0",
-                text.len() + 1,
-                self.modified_s
-            ),
-        );
-        put(257, 8, "ustar\x0000");
-        put(345, PREFIX_BYTES, format!("pontoon-debug/{directory}").trim_end_matches('/'));
-        let checksum: u32 = header.iter().copied().map(u32::from).sum();
-        header[148..155].copy_from_slice(format!("{checksum:06o}\0").as_bytes());
-        self.bytes.extend_from_slice(&header);
-        self.bytes.extend_from_slice(text.as_bytes());
-        self.bytes.push(b'\n');
-        self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-    }
-
-    /// Ends the archive with two empty blocks.
-    fn finish(mut self) -> Vec<u8> {
-        self.bytes.resize(self.bytes.len() + 2 * BLOCK_BYTES, 0);
-        self.bytes
+    fn add(&mut self, directory: &str, name: &str, text: &str) -> std::io::Result<()> {
+        let (mut header, text) = (tar::Header::new_ustar(), format!("{text}\n"));
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(self.modified_s);
+        header.set_size(text.len() as u64);
+        self.builder.append_data(
+            &mut header,
+            Path::new("pontoon-debug").join(directory).join(name),
+            text.as_bytes(),
+        )
     }
 }

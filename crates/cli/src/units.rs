@@ -1,7 +1,6 @@
 //! Parsers for durations (`1000ms`, `2s`, `1m30s`), sizes (`512`, `64KiB`, `1.5GB`) and rates.
 //!
-//! humantime parses the durations. Sizes do not use bytesize 2.7, which accepts mistakes that [`size`] rejects: it turns an
-//! overflow into `u64::MAX`, and `1.5B` into one byte. It also rejects `1023 bytes`, which the commands print.
+//! humantime parses the durations, and parse-size the sizes.
 
 use std::time::Duration;
 
@@ -152,30 +151,16 @@ pub fn token_ttl(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a size in bytes. As in Kubernetes, `Mi` and `MiB` are powers of 1024, and `M` and `MB` powers of 1000. A fraction needs a unit
-/// and is rounded down to whole bytes.
+/// and is rounded to whole bytes.
 pub fn size(text: &str) -> Result<u64, String> {
     let rule = || "a size is a number of bytes, or has a unit: `64KiB`, `500Mi`, `1.5GiB`, `1GB`".to_owned();
     let text = text.trim().to_ascii_lowercase();
-    let (number, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let unit = unit.trim_start();
-    let unit = ["bytes", "byte", "b"].iter().find_map(|suffix| unit.strip_suffix(suffix)).unwrap_or(unit);
-    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u128), |prefix| (prefix, 1024));
-    let factor = match prefix {
-        "" if unit.is_empty() && !number.contains('.') => 1,
-        "k" => base,
-        "m" => base.pow(2),
-        "g" => base.pow(3),
-        "t" => base.pow(4),
-        _ => return Err(rule()),
-    };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let bytes = || {
-        let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
-        let scale = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-        u64::try_from(digits.checked_mul(factor)? / scale).ok()
-    };
-    bytes().ok_or_else(rule)
+    let text = text.strip_suffix("bytes").or_else(|| text.strip_suffix("byte")).unwrap_or(&text);
+    // parse-size would round `1.5` to two bytes.
+    if !text.contains(['k', 'm', 'g', 't']) && text.contains(['.', 'i', 'e']) {
+        return Err(rule());
+    }
+    parse_size::parse_size(text).map_err(|_| rule())
 }
 
 /// Parses the memory budget for large responses, which must hold at least the largest value and its key.

@@ -2,6 +2,10 @@
 
 use std::fs::read_to_string;
 
+use procfs_core::FromRead as _;
+use procfs_core::net::InterfaceDeviceStatus;
+use procfs_core::process::{Io, Stat};
+
 /// Amounts of resources: totals since some point in the past, or rates per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Usage<T> {
@@ -25,20 +29,14 @@ impl Usage<f64> {
     }
 
     fn parse(stat: &str, io: &str, interfaces: &str, ticks_per_second: f64) -> Self {
-        let column =
-            |text: &str, at| text.split_whitespace().nth(at).and_then(|n| n.parse().ok()).unwrap_or(0.0);
-        // User and system time are the 12th and 13th fields after the program's name, which may hold any character.
-        let stat = stat.rsplit_once(')').unwrap_or_default().1;
-        let written = io.lines().find_map(|line| line.strip_prefix("write_bytes:")).unwrap_or_default();
-        // Each interface has eight columns for what it received, then eight for what it sent. Both begin with the bytes.
-        let network = |at| {
-            interfaces.lines().filter_map(|line| line.split_once(':')).map(|(_, rest)| column(rest, at)).sum()
-        };
+        let ticks = Stat::from_read(stat.as_bytes()).map_or(0, |stat| stat.utime + stat.stime);
+        let interfaces =
+            InterfaceDeviceStatus::from_read(interfaces.as_bytes()).map(|all| all.0).unwrap_or_default();
         Self {
-            cpu_seconds: (column(stat, 11) + column(stat, 12)) / ticks_per_second,
-            disk_write_bytes: column(written, 0),
-            network_in_bytes: network(0),
-            network_out_bytes: network(8),
+            cpu_seconds: ticks as f64 / ticks_per_second,
+            disk_write_bytes: Io::from_read(io.as_bytes()).map_or(0.0, |io| io.write_bytes as f64),
+            network_in_bytes: interfaces.values().map(|interface| interface.recv_bytes as f64).sum(),
+            network_out_bytes: interfaces.values().map(|interface| interface.sent_bytes as f64).sum(),
         }
     }
 
@@ -60,16 +58,16 @@ mod tests {
 
     #[test]
     fn totals_are_read_from_the_kernels_formats() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 90 0 0 0 150 50 0 0 20 0 9";
-        let io = "wchar: 9\nwrite_bytes: 4096\ncancelled_write_bytes: 1\n";
-        let interfaces =
-            "Inter-| Receive | Transmit\n  lo: 10 1 0 0 0 0 0 0 10 1\neth0:200 2 0 0 0 0 0 0 300 3\n";
+        let stat = format!("7 (a) b) S 1 7 7 0 -1 4194560 90 0 0 0 150 50 0 0 20 0 9{}", " 0".repeat(32));
+        let io = "rchar: 0\nwchar: 9\nsyscr: 0\nsyscw: 0\nread_bytes: 0\nwrite_bytes: 4096\ncancelled_write_bytes: 1\n";
+        let interfaces = "Inter-| Receive | Transmit\n face |bytes\n  lo: 10 1 0 0 0 0 0 0 10 1 0 0 0 0 0 0\n\
+                          eth0: 200 2 0 0 0 0 0 0 300 3 0 0 0 0 0 0\n";
         let expected = Usage {
             cpu_seconds: 1.0,
             disk_write_bytes: 2048.0,
             network_in_bytes: 105.0,
             network_out_bytes: 155.0,
         };
-        assert_eq!(Usage::parse(stat, io, interfaces, 100.0).rates_since(&Usage::default(), 2.0), expected);
+        assert_eq!(Usage::parse(&stat, io, interfaces, 100.0).rates_since(&Usage::default(), 2.0), expected);
     }
 }

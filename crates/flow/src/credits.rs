@@ -217,11 +217,6 @@ mod tests {
         waiting: u64,
     }
 
-    fn random(state: &mut u64) -> u64 {
-        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        *state >> 33
-    }
-
     /// A sender gets credit for a message larger than its window, even if it opened without any credit and the other
     /// senders are greedy.
     #[test]
@@ -267,13 +262,13 @@ mod tests {
     #[test]
     fn the_sum_over_all_senders_stays_within_the_budget() {
         for seed in 0..200 {
-            let mut state = seed;
+            let mut random = pontoon_testing::Random(seed);
             let budget = 1 << 20;
             let mut credits = Credits::new(budget, 4 << 10, 64 << 10);
             let mut senders: Vec<Sender> = Vec::new();
             for _ in 0..2_000 {
-                let at = random(&mut state) as usize % senders.len().max(1);
-                match random(&mut state) % 20 {
+                let at = random.below(senders.len());
+                match random.below(20) {
                     0 if senders.len() < 64 => {
                         let (stream, allowed) = credits.open();
                         senders.push(Sender { stream, allowed, ..Sender::default() });
@@ -285,14 +280,14 @@ mod tests {
                     }
                     2..12 if !senders.is_empty() => {
                         let sender = &mut senders[at];
-                        let bytes = (sender.allowed - sender.sent).min(random(&mut state) % (64 << 10));
+                        let bytes = (sender.allowed - sender.sent).min(random.below(64 << 10));
                         assert!(credits.received(sender.stream, bytes), "it was allowed");
                         sender.sent += bytes;
                         sender.waiting += bytes;
                     }
                     _ if !senders.is_empty() => {
                         let sender = &mut senders[at];
-                        let bytes = sender.waiting.min(random(&mut state) % (64 << 10));
+                        let bytes = sender.waiting.min(random.below(64 << 10));
                         sender.waiting -= bytes;
                         if let Some(allowed) = credits.processed(sender.stream, bytes) {
                             assert!(allowed > sender.allowed, "offsets grow");

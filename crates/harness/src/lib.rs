@@ -18,12 +18,13 @@ mod load;
 mod metrics;
 mod program;
 mod proxy;
-mod random;
 mod requests;
 mod stage;
 mod wait;
 
 pub use pontoon_launcher::{Process, Signal, free_ports};
+
+pub use pontoon_testing::{Random, noise};
 
 pub use self::admin::{in_touch, json, pontoon, pontoon_at, problem, states, until_repaired, voters};
 pub use self::background::{Background, three_ports};
@@ -39,7 +40,6 @@ pub use self::load::{Load, all_there, on_every_store};
 pub use self::metrics::metric;
 pub use self::program::program;
 pub use self::proxy::Proxy;
-pub use self::random::{Random, noise};
 pub use self::requests::{addressed, get_request, once, put_request, with_token};
 pub use self::stage::{Stage, catalogued, shipped};
 pub use self::wait::{PATIENCE, retry, until};

@@ -39,6 +39,8 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -494,11 +496,9 @@ impl<C: Connector> Driver<C> {
 impl Jitter {
     /// Returns a random delay of up to `percent` of `backoff_ms`. Uses SplitMix64 with `seed` as its state.
     fn delay_ms(&mut self, backoff_ms: u64) -> u64 {
-        self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.seed;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^= z >> 31;
+        let mut generator = SplitMix64::seed_from_u64(self.seed);
+        let z = generator.next_u64();
+        self.seed = u64::from_le_bytes(generator.state());
         let most = u128::from(backoff_ms) * u128::from(self.percent) / 100;
         // Multiply and take the upper 64 bits to map `z` uniformly onto `0..=most`.
         u64::try_from((u128::from(z) * (most.min(u128::from(u64::MAX)) + 1)) >> 64).unwrap_or(u64::MAX)

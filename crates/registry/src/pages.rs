@@ -245,23 +245,17 @@ mod tests {
 
     use super::*;
 
-    /// Returns the next pseudo-random number.
-    fn next(state: &mut u64) -> u64 {
-        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        *state >> 33
-    }
-
     #[test]
     fn it_behaves_as_a_map_and_diffs_against_any_clone() {
-        let mut state = 7;
+        let mut random = pontoon_testing::Random(7);
         for range in [50, 1_000, 100_000] {
             let (mut pages, mut map) = (Pages::default(), BTreeMap::new());
             let mut copies = Vec::new();
             for round in 0..6_000 {
-                let (key, value) = (next(&mut state) % range, next(&mut state) % 3);
+                let (key, value) = (random.below::<u64>(range), random.below::<u64>(3));
                 // The map grows first, then shrinks until it is nearly empty.
                 let inserts_of_ten = if round < 3_000 { 8 } else { 2 };
-                if next(&mut state) % 10 < inserts_of_ten {
+                if random.below::<u64>(10) < inserts_of_ten {
                     assert_eq!(pages.insert(key, value), map.insert(key, value));
                 } else {
                     let key = map.range(key..).next().map_or(key, |(key, _)| *key);

@@ -283,9 +283,9 @@ fn long_histories_are_quick() {
     let mut history = Vec::new();
     let mut state = vec![None; 500];
     let mut revision = 1;
-    let mut random = 1_u64;
+    let mut rng = pontoon_sim::raft::Rng::new(1);
     for step in 0..200_000_u64 {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let random = rng.next_u64();
         let key = (random >> 33) as usize % state.len();
         let name = format!("k{key}");
         let client = u32::try_from(step % 64).unwrap();

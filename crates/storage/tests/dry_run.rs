@@ -30,7 +30,7 @@ fn a_dry_run_agrees_with_the_store_after_damage_to_any_two_files() {
     for case in 0..pontoon_testing::variant(20, 200) {
         let dir = memory_dir();
         copy_dir(intact.path(), dir.path());
-        for name in [&names[case % names.len()], &names[random.next() as usize % names.len()]] {
+        for name in [&names[case % names.len()], &names[random.next_u64() as usize % names.len()]] {
             edit(&dir.path().join(name), |bytes| damage_randomly(bytes, &mut random));
         }
         let before = contents(dir.path());

@@ -109,7 +109,7 @@ fn no_input_panics_or_allocates_a_declared_size() {
                     0 => bytes[at] ^= 1 << random.between(0, 7),
                     1 => bytes[at] = [0, 1, 0x7f, 0x80, 0xff][random.between(0, 4) as usize],
                     2 => bytes.truncate(at),
-                    3 => bytes.insert(at, random.next() as u8),
+                    3 => bytes.insert(at, random.next_u64() as u8),
                     // Simulate a length field with the maximum value.
                     _ => bytes[at..].iter_mut().take(4).for_each(|b| *b = 0xff),
                 }

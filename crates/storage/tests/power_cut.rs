@@ -88,7 +88,7 @@ fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<Stri
     (0..cuts)
         .filter_map(|n| {
             let at = if cuts >= total { n } else { random.between(0, total as u64) as usize };
-            check_recovery(&disk, &models, at, random.next(), &|step| numbers[step as usize])
+            check_recovery(&disk, &models, at, random.next_u64(), &|step| numbers[step as usize])
         })
         .collect()
 }
@@ -157,7 +157,7 @@ fn repeated_power_failures(seed: u64, lives: u64) -> u64 {
         }
         let total = disk.recorded();
         let at = random.between(total as u64 / 2, total as u64) as usize;
-        let (cut, acknowledged) = disk.after_power_cut(at, random.next());
+        let (cut, acknowledged) = disk.after_power_cut(at, random.next_u64());
         drop(store);
         let check = cut.copy();
         let (store, report) = open_memory(&check, small())

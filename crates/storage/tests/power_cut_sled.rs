@@ -56,7 +56,7 @@ fn record(
                     continue;
                 }
                 let dir = memory_dir();
-                let seed = random.next();
+                let seed = random.next_u64();
                 let acknowledged = disk.cut(dir.path(), seed, || acknowledged.load(Ordering::SeqCst));
                 found.push(Cut { dir, acknowledged });
                 next = disk.syncs() + random.between(1, batches / cuts.max(1));

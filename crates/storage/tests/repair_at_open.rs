@@ -49,7 +49,7 @@ pub(crate) fn damage_randomly(bytes: &mut Vec<u8>, random: &mut Random) {
     match random.between(0, 3) {
         0 => bytes.truncate(at),
         1 => bytes.iter_mut().skip(at & !4095).take(4096).for_each(|b| *b = 0),
-        _ => bytes.iter_mut().skip(at).take(len).for_each(|b| *b = random.next() as u8),
+        _ => bytes.iter_mut().skip(at).take(len).for_each(|b| *b = random.next_u64() as u8),
     }
 }
 

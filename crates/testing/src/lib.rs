@@ -2,6 +2,7 @@
 //! [`S3Server`] saves the tests of backups from needing a tool, and [`variant`] selects a test's length.
 
 mod memory;
+mod random;
 mod s3;
 
 use std::io::{self, Write as _};
@@ -10,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::{env, thread};
 
 pub use memory::PeakMemory;
+pub use random::{Random, noise};
 pub use s3::S3Server;
 
 fn is_set(variable: &str) -> bool {

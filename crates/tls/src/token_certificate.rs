@@ -24,7 +24,7 @@ fn id_of(key_digest: &[u8]) -> u64 {
 
 fn common_name(key_digest: &[u8], token_sha256: &[u8]) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, token_sha256), key_digest);
-    tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(tag)
 }
 
 impl TokenKey {

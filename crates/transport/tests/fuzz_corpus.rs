@@ -7,6 +7,7 @@ mod hostile;
 use std::path::{Path, PathBuf};
 
 use pontoon_proto::peer::v1 as pb;
+use pontoon_testing::Random;
 use prost::Message as _;
 
 fn corpus() -> PathBuf {
@@ -137,15 +138,6 @@ fn write_seeds() {
     std::fs::create_dir_all(corpus()).unwrap();
     for (name, bytes) in seeds() {
         std::fs::write(corpus().join(name), bytes).unwrap();
-    }
-}
-
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, n: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % n.max(1)
     }
 }
 

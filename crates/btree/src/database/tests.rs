@@ -9,6 +9,8 @@ use std::ops::Bound;
 use std::sync::mpsc;
 use std::{fs, thread};
 
+use pontoon_testing::Random;
+
 use super::*;
 use crate::page::Link;
 use crate::simulated_disk;
@@ -22,40 +24,14 @@ const SMALL: Options = Options {
 
 type Model = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
 
-/// A splitmix64 random number generator.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    /// Incompressible bytes.
-    fn bytes(&mut self, len: usize) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(len + 8);
-        while bytes.len() < len {
-            bytes.extend_from_slice(&self.next().to_le_bytes());
-        }
-        bytes.truncate(len);
-        bytes
-    }
-
-    /// Returns one of 20,000 keys at random. Some are longer than a page, and many share a long prefix, which
-    /// makes the B+trees deep.
-    fn key(&mut self) -> Vec<u8> {
-        let n = self.below(20_000);
-        let mut key = vec![(n % 4) as u8 * 85; if n % 4 == 1 { 700 } else { 1 }];
-        key.extend_from_slice(&(n as u16).to_be_bytes());
-        key.resize(key.len() + if n.is_multiple_of(997) { 20_000 } else { 0 }, 0xff);
-        key
-    }
+/// Returns one of 20,000 keys at random. Some are longer than a page, and many share a long prefix, which
+/// makes the B+trees deep.
+fn random_key(random: &mut Random) -> Vec<u8> {
+    let n = random.below(20_000);
+    let mut key = vec![(n % 4) as u8 * 85; if n % 4 == 1 { 700 } else { 1 }];
+    key.extend_from_slice(&(n as u16).to_be_bytes());
+    key.resize(key.len() + if n.is_multiple_of(997) { 20_000 } else { 0 }, 0xff);
+    key
 }
 
 fn history_key(slot: u8, n: u64) -> Vec<u8> {
@@ -108,7 +84,7 @@ fn random_batch(random: &mut Random, model: &mut Model, appended: &mut u64) -> B
         let slot = random.below(5) as u8;
         let key = |random: &mut Random| match table {
             Table::History => history_key(slot, random.below(*appended + 1)),
-            _ => random.key(),
+            _ => random_key(random),
         };
         if random.below(1500) == 0 {
             let (first, last) = (key(random), key(random));
@@ -137,7 +113,7 @@ fn random_batch(random: &mut Random, model: &mut Model, appended: &mut u64) -> B
 
 fn compare_reads(random: &mut Random, snapshot: &Snapshot, model: &Model) {
     let table = Table::Current;
-    let (a, b) = (random.key(), random.key());
+    let (a, b) = (random_key(random), random_key(random));
     assert_eq!(snapshot.get(table, &a).unwrap().as_deref(), model.get(&(table, a.clone())).map(|v| &v[..]));
     let mut bound = |key: &Vec<u8>| match random.below(5) {
         0 => Bound::Unbounded,

@@ -5,14 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use pontoon_cluster::UsageError;
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 /// Passwords by the long name of their user flag.
 pub(crate) type Passwords = BTreeMap<String, String>;
@@ -107,17 +105,7 @@ fn read(path: &Path, flag: &str) -> Result<String, UsageError> {
 
 /// Reads a line from the terminal with echo off. Standard input is left for the command's data.
 fn prompt(user: &str) -> io::Result<String> {
-    let terminal = File::options().read(true).write(true).open("/dev/tty")?;
-    let original = tcgetattr(&terminal)?;
-    let mut silent = original.clone();
-    silent.local_modes.remove(LocalModes::ECHO);
-    silent.local_modes.insert(LocalModes::ECHONL);
-    tcsetattr(&terminal, OptionalActions::Now, &silent)?;
-    let mut line = String::new();
-    let read = (&terminal)
-        .write_all(format!("Password for {user}: ").as_bytes())
-        .and_then(|()| BufReader::new(&terminal).read_line(&mut line));
-    tcsetattr(&terminal, OptionalActions::Now, &original)?;
-    read?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    let terminal = ::console::Term::stderr();
+    terminal.write_str(&format!("Password for {user}: "))?;
+    terminal.read_secure_line()
 }

@@ -1,23 +1,29 @@
 //! Changes single settings of a configuration file, and keeps the rest of the user's text.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use pontoon_cluster::UsageError;
-use toml::{Spanned, Value};
+use toml::{Table, Value};
+use toml_edit::{DocumentMut, TomlError};
 
 use crate::setup::key_files::{read, write};
 
 /// Returns `text` with this value for `key`.
-fn with(text: &str, key: &str, value: &Value) -> Result<String, toml::de::Error> {
-    let settings: BTreeMap<String, Spanned<Value>> = toml::from_str(text)?;
-    let mut text = text.to_owned();
-    match settings.get(key).or_else(|| settings.get(&key.replace('_', "-"))) {
-        Some(old) if old.get_ref() == value => {}
-        Some(old) => text.replace_range(old.span(), &value.to_string()),
-        None => text = format!("{}\n{key} = {value}\n", text.trim_end()),
+fn with(text: &str, key: &str, value: &Value) -> Result<String, TomlError> {
+    let (mut document, hyphenated) = (text.parse::<DocumentMut>()?, key.replace('_', "-"));
+    let key =
+        if !document.contains_key(key) && document.contains_key(&hyphenated) { &hyphenated } else { key };
+    if text.parse::<Table>().is_ok_and(|settings| settings.get(key) == Some(value)) {
+        return Ok(text.to_owned());
     }
-    Ok(text)
+    let mut new: toml_edit::Value = value.to_string().parse()?;
+    // The decor is the whitespace and the comment around a value.
+    new.decor_mut().clear();
+    if let Some(old) = document.get(key).and_then(toml_edit::Item::as_value) {
+        new.decor_mut().clone_from(old.decor());
+    }
+    document[key] = new.into();
+    Ok(document.to_string())
 }
 
 /// Sets values in a file, with one write. Returns whether the file has changed.
@@ -44,7 +50,7 @@ mod tests {
             set("# a\njoin = [\n  'a',\n] # b\nname = 'n'\n", "join"),
             "# a\njoin = [\"x\"] # b\nname = 'n'\n"
         );
-        assert_eq!(set("a-b = 1", "a_b"), "a-b = [\"x\"]");
+        assert_eq!(set("a-b = 1\n", "a_b"), "a-b = [\"x\"]\n");
         assert_eq!(set("a = 1 # c", "b"), "a = 1 # c\nb = [\"x\"]\n");
         assert_eq!(set("a = [ 'x' ]", "a"), "a = [ 'x' ]");
     }

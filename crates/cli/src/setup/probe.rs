@@ -5,15 +5,17 @@
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
 use pontoon_cluster::HostPort;
 use serde::Serialize;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::Global;
 
 /// The maximum number of response bytes to read.
-const RESPONSE_BYTES_MAX: u64 = 16 << 10;
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// Arguments of `probe`.
 #[derive(Args, Debug)]
@@ -53,7 +55,7 @@ async fn connect(listener: &HostPort) -> std::io::Result<TcpStream> {
 pub(crate) async fn run(args: ProbeArgs, global: &Global) -> anyhow::Result<()> {
     let (listener, page) = (args.metrics_listen, if args.readyz { "/readyz" } else { "/livez" });
     let get = async {
-        let mut socket = match connect(&listener).await {
+        let socket = match connect(&listener).await {
             // In a container the store is process 1, and its flag overrides the image's variable, which this command has read.
             Err(error) if listener.is_unspecified() => {
                 let command_line = std::fs::read_to_string("/proc/1/cmdline").unwrap_or_default();
@@ -61,17 +63,20 @@ pub(crate) async fn run(args: ProbeArgs, global: &Global) -> anyhow::Result<()> 
             }
             connected => connected?,
         };
-        socket.write_all(format!("GET {page} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-        let mut response = String::new();
-        socket.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
-        std::io::Result::Ok(response)
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+        tokio::spawn(connection);
+        let request = Request::get(page).header("host", "localhost").body(String::new())?;
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body =
+            Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
+        anyhow::Ok((head.status, body.to_bytes()))
     };
     let response =
         tokio::time::timeout(global.timeout, get).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let response = response.with_context(|| format!("no store responds at --metrics-listen {listener}"))?;
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
-    if head.split(' ').nth(1) != Some("200") {
-        bail!("{page} at {listener} fails: {} {}", head.lines().next().unwrap_or("no response"), body.trim());
+    let (status, body) =
+        response.with_context(|| format!("no store responds at --metrics-listen {listener}"))?;
+    if status != StatusCode::OK {
+        bail!("{page} at {listener} fails: {status} {}", String::from_utf8_lossy(&body).trim());
     }
     global.output.print(&Probed { page, ok: true }, |_| "ok".to_owned())
 }

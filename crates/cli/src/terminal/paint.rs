@@ -3,6 +3,7 @@
 use std::io::IsTerminal as _;
 
 use clap::builder::styling::{AnsiColor, Style};
+use textwrap::{Options, WordSplitter};
 
 use crate::screen;
 
@@ -64,22 +65,12 @@ impl Paint {
 
     /// Word-wraps `text` after `lead`, and indents continuation lines by `indent` spaces.
     pub(crate) fn wrapped(self, lead: &str, text: &str, indent: usize) -> String {
-        let mut out = lead.to_owned();
-        let (mut column, mut begins) = (lead.chars().count(), true);
-        for word in screen::sanitize(text).split(' ').filter(|word| !word.is_empty()) {
-            let width = word.chars().count();
-            if !begins && column + 1 + width > self.columns {
-                out.push('\n');
-                out.push_str(&" ".repeat(indent));
-                column = indent;
-            } else if !begins {
-                out.push(' ');
-                column += 1;
-            }
-            out.push_str(word);
-            (column, begins) = (column + width, false);
-        }
-        out
+        let (text, indent) = (screen::sanitize(text), " ".repeat(indent));
+        let words: Vec<_> = text.split(' ').filter(|word| !word.is_empty()).collect();
+        // A flag or an address stays in one piece, so that the user can copy it.
+        let options =
+            Options::new(self.columns).break_words(false).word_splitter(WordSplitter::NoHyphenation);
+        textwrap::fill(&words.join(" "), options.initial_indent(lead).subsequent_indent(&indent))
     }
 }
 

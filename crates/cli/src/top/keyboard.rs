@@ -1,67 +1,49 @@
 //! Unbuffered keyboard input.
-//!
-//! This turns off only echo and line buffering. crossterm offers only full raw mode, in which Ctrl-C no longer sends
-//! SIGINT and Ctrl-Z no longer suspends the process.
 
-use std::io::{IsTerminal as _, Read as _};
+use std::io::IsTerminal as _;
 
+pub(super) use ::console::Key;
+use ::console::Term;
+use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::oneshot;
 
-/// A key that the user pressed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Key {
-    Char(char),
-    Enter,
-    Escape,
-    Backspace,
-    Up,
-    Down,
-    PageUp,
-    PageDown,
-}
-
-/// Disables echo and line buffering on the terminal until dropped. Ctrl-C still sends SIGINT.
+/// Disables echo and line buffering on the terminal until dropped. Ctrl-C still sends SIGINT, and Ctrl-Z SIGTSTP.
 pub(super) struct Keyboard {
+    /// The terminal's settings; `None` if standard input is not a terminal. `console` restores them only when a read returns.
     before: Option<Termios>,
-    keys: UnboundedReceiver<Key>,
+    reading: Option<oneshot::Receiver<Key>>,
 }
 
 impl Keyboard {
     pub(super) fn listen() -> std::io::Result<Self> {
         let stdin = std::io::stdin();
-        let mut before = None;
-        if stdin.is_terminal() {
-            let now = tcgetattr(&stdin)?;
-            let mut raw = now.clone();
-            raw.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
-            tcsetattr(&stdin, OptionalActions::Now, &raw)?;
-            before = Some(now);
+        let before = stdin.is_terminal().then(|| tcgetattr(&stdin)).transpose()?;
+        if let Some(mut quiet) = before.clone() {
+            quiet.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+            tcsetattr(&stdin, OptionalActions::Now, &quiet)?;
         }
-        let (press, keys) = unbounded_channel();
-        // The thread blocks in a read that cannot be cancelled, so it runs until the process exits.
-        std::thread::Builder::new().name("keyboard".to_owned()).spawn(move || {
-            let mut bytes = [0; 64];
-            while let Ok(n @ 1..) = std::io::stdin().read(&mut bytes) {
-                for key in read(&bytes[..n]) {
-                    if press.send(key).is_err() {
-                        return;
-                    }
-                }
-            }
-        })?;
-        Ok(Self { before, keys })
+        Ok(Self { before, reading: None })
     }
 
-    /// Returns the next key. Never completes after the input has ended.
+    /// Returns the next key. Never completes without a terminal, or after the input has ended.
     ///
     /// # Cancel safety
     /// No key is lost.
     pub(super) async fn next(&mut self) -> Key {
-        match self.keys.recv().await {
-            Some(key) => key,
-            None => std::future::pending().await,
+        while self.before.is_some() {
+            // Read only on demand: a read that began after the last key would put the terminal in raw mode again.
+            let read = self.reading.get_or_insert_with(read_key).await;
+            self.reading = None;
+            match read {
+                // In raw mode, the terminal does not turn Ctrl-Z into a signal.
+                Ok(Key::Char('\x1a')) => drop(kill_current_process_group(Signal::TSTP)),
+                Ok(Key::Char(c)) if c.is_control() => {}
+                Ok(key) => return key,
+                Err(_) => break,
+            }
         }
+        std::future::pending().await
     }
 }
 
@@ -74,45 +56,9 @@ impl Drop for Keyboard {
     }
 }
 
-/// Parses the keys in one read from the terminal. Unknown escape sequences are skipped.
-fn read(bytes: &[u8]) -> Vec<Key> {
-    let mut keys = Vec::new();
-    let text = String::from_utf8_lossy(bytes);
-    let mut rest = text.as_ref();
-    while let Some(c) = rest.chars().next() {
-        if let Some(sequence) = rest.strip_prefix("\x1b[").or_else(|| rest.strip_prefix("\x1bO")) {
-            let end = sequence.find(|c: char| ('@'..='~').contains(&c)).map_or(sequence.len(), |end| end + 1);
-            match &sequence[..end] {
-                "A" => keys.push(Key::Up),
-                "B" => keys.push(Key::Down),
-                "5~" => keys.push(Key::PageUp),
-                "6~" => keys.push(Key::PageDown),
-                _ => {}
-            }
-            rest = &sequence[end..];
-            continue;
-        }
-        match c {
-            '\x1b' => keys.push(Key::Escape),
-            '\r' | '\n' => keys.push(Key::Enter),
-            '\x7f' | '\x08' => keys.push(Key::Backspace),
-            c if !c.is_control() => keys.push(Key::Char(c)),
-            _ => {}
-        }
-        rest = &rest[c.len_utf8()..];
-    }
-    keys
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn characters_and_escape_sequences_are_parsed() {
-        use Key::{Backspace, Char, Down, Enter, Escape, PageDown, PageUp, Up};
-        assert_eq!(read(b"q\x1b[A\x1bOB\x1b[5~\x1b[6~"), [Char('q'), Up, Down, PageUp, PageDown]);
-        assert_eq!(read("/ä\r\x7f\x1b".as_bytes()), [Char('/'), Char('ä'), Enter, Backspace, Escape]);
-        assert_eq!(read(b"\x1b[1;5Cx\x01\x1b["), [Char('x')], "unknown input is skipped");
-    }
+/// Reads one key on a thread of its own, because the read cannot be cancelled and must not delay the runtime's shutdown.
+fn read_key() -> oneshot::Receiver<Key> {
+    let (press, key) = oneshot::channel();
+    std::thread::spawn(move || Term::stdout().read_key().map(|key| press.send(key)));
+    key
 }

@@ -75,11 +75,11 @@ impl View {
             Key::Char('s') => (self.sort, self.offset) = (self.sort.next(), 0),
             Key::Char('r') => (self.reversed, self.offset) = (!self.reversed, 0),
             Key::Char('/') => self.typing = true,
-            Key::Up | Key::Char('k') => self.offset = self.offset.saturating_sub(1),
-            Key::Down | Key::Char('j') => self.offset += 1,
+            Key::ArrowUp | Key::Char('k') => self.offset = self.offset.saturating_sub(1),
+            Key::ArrowDown | Key::Char('j') => self.offset += 1,
             Key::PageUp => self.offset = self.offset.saturating_sub(page),
             Key::PageDown | Key::Char(' ') => self.offset += page,
-            Key::Char(_) | Key::Backspace => {}
+            _ => {}
         }
         KeyAction::Changed
     }
@@ -141,7 +141,7 @@ mod tests {
         view.press(Key::Char('r'), 9);
         view.press(Key::Char('s'), 9);
         assert_eq!(shown(&mut view, 2), "a ab of 3");
-        view.press(Key::Down, 2);
+        view.press(Key::ArrowDown, 2);
         view.press(Key::PageDown, 2);
         assert_eq!(shown(&mut view, 2), "ab b of 3", "not beyond the end");
         for key in [Key::Char('/'), Key::Char('q'), Key::Backspace, Key::Char('b'), Key::Enter] {

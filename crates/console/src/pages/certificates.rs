@@ -37,7 +37,7 @@ pub(super) struct Certificate {
 impl From<&api::KeyspaceCertificate> for Certificate {
     fn from(certificate: &api::KeyspaceCertificate) -> Self {
         Self {
-            id: certificate.key_sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
+            id: hex::encode(certificate.key_sha256.get(..8).unwrap_or_default()),
             is_ca: certificate.is_ca,
             common_name: certificate.common_name.clone(),
             ends_ms: certificate.ends_ms,

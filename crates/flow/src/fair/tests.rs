@@ -1,5 +1,7 @@
 //! Seeded tests: closed-loop tenants on a model store, and random call sequences checked against the scheduler's invariants.
 
+use pontoon_testing::Random;
+
 use super::window::WINDOW_MIN;
 use super::*;
 
@@ -7,21 +9,9 @@ const SEEDS: std::ops::Range<u64> = 0..4;
 const MS: u64 = 1000;
 const SECOND: u64 = 1_000_000;
 
-/// A seeded pseudo-random number generator (SplitMix64).
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % n.max(1)
-    }
-
-    /// Returns a random value between half of `mean` and one and a half times `mean`.
-    fn around(&mut self, mean: u64) -> u64 {
-        mean / 2 + self.below(mean)
-    }
+/// Returns a random value between half of `mean` and one and a half times `mean`.
+fn around(rng: &mut Random, mean: u64) -> u64 {
+    mean / 2 + rng.below(mean.max(1))
 }
 
 /// The closed-loop clients of one tenant.
@@ -98,7 +88,7 @@ enum Event {
 }
 
 fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
-    let mut rng = Rng(seed);
+    let mut rng = Random(seed);
     let mut schedulers: Vec<_> =
         (0..store.schedulers).map(|_| Scheduler::<(usize, u64)>::with_pacing()).collect();
     let mut outcomes = vec![Outcome::default(); tenants.len()];
@@ -133,8 +123,10 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
                 if now_us >= from_us {
                     outcomes[tenant].latencies_us.push(now_us - arrived_us);
                 }
-                events
-                    .insert(key(now_us + rng.around(tenants[tenant].think_us)), (at, Event::Arrive(tenant)));
+                events.insert(
+                    key(now_us + around(&mut rng, tenants[tenant].think_us)),
+                    (at, Event::Arrive(tenant)),
+                );
             }
         }
         started.extend(std::iter::from_fn(|| scheduler.dispatch(now_us)));
@@ -149,7 +141,7 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
                 events.extend(
                     batch
                         .drain(..)
-                        .map(|event| (key(free_at_us + rng.around((store.delay_us)(now_us))), event)),
+                        .map(|event| (key(free_at_us + around(&mut rng, (store.delay_us)(now_us))), event)),
                 );
             }
         }
@@ -157,14 +149,14 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
             let end_us = match tenants[tenant].stall_us {
                 Some(stall_us) => now_us + stall_us,
                 None => {
-                    let service_us = rng.around(store.service_us * u64::from(tenants[tenant].cost));
+                    let service_us = around(&mut rng, store.service_us * u64::from(tenants[tenant].cost));
                     free_at_us = now_us.max(free_at_us) + service_us;
                     let worked_us = worked_us.entry(free_at_us / INTERVAL_US).or_default();
                     *worked_us += service_us;
                     if *worked_us > store.quota_us {
                         free_at_us = free_at_us.next_multiple_of(INTERVAL_US);
                     }
-                    let mut end_us = free_at_us + rng.around((store.delay_us)(now_us));
+                    let mut end_us = free_at_us + around(&mut rng, (store.delay_us)(now_us));
                     if tenants[tenant].jitter_us > 0 {
                         end_us += rng.below(tenants[tenant].jitter_us);
                     }
@@ -561,7 +553,7 @@ fn random_calls_keep_the_accounts_exact_and_the_window_full() {
     for (seed, new) in
         (0..40).flat_map(|seed| [Scheduler::<u64>::default, Scheduler::with_pacing].map(|new| (seed, new)))
     {
-        let (mut rng, mut scheduler) = (Rng(seed), new());
+        let (mut rng, mut scheduler) = (Random(seed), new());
         let (mut permits, mut tickets) = (Vec::<Permit>::new(), BTreeMap::new());
         let (mut now_us, mut ever_queued) = (0, false);
         for step in 0..3000 {

@@ -7,10 +7,9 @@
 #![allow(clippy::print_stdout, reason = "the test prints its coverage")]
 
 mod group;
-mod rng;
 mod world;
 
-use rng::Rng;
+use pontoon_testing::Random;
 use world::{Profile, World};
 
 /// Number of seeds in CI. `just soak-flow` runs more.
@@ -23,8 +22,8 @@ fn number(name: &str, default: u64) -> u64 {
         .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
 }
 
-fn play(name: &str, seed: u64, events: u64, profile: impl Fn(&mut Rng) -> Profile) -> world::Totals {
-    let mut rng = Rng::new(seed);
+fn play(name: &str, seed: u64, events: u64, profile: impl Fn(&mut Random) -> Profile) -> world::Totals {
+    let mut rng = Random(seed);
     let profile = profile(&mut rng);
     let mut world = World::new(rng, profile);
     for event in 0..events {
@@ -38,7 +37,7 @@ fn play(name: &str, seed: u64, events: u64, profile: impl Fn(&mut Rng) -> Profil
     world.totals
 }
 
-fn run(name: &str, part: u64, profile: impl Fn(&mut Rng) -> Profile) {
+fn run(name: &str, part: u64, profile: impl Fn(&mut Random) -> Profile) {
     let first = number("PONTOON_FLOW_FIRST", 1);
     let seeds = number("PONTOON_FLOW_SEEDS", SEEDS * part / 100);
     let events = number("PONTOON_FLOW_EVENTS", EVENTS);
@@ -57,7 +56,7 @@ fn every_token_is_accounted_for() {
     run("conservation", 100, conservation);
 }
 
-fn conservation(rng: &mut Rng) -> Profile {
+fn conservation(rng: &mut Random) -> Profile {
     Profile {
         loss: rng.between(0, 200),
         vector_loss: rng.between(0, 300),

@@ -6,9 +6,9 @@ use pontoon_flow::{
     Admitted, BacklogLimits, Class, Limits, LogTracker, Mode, PerClass, Pools, StoreView, check,
 };
 use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, StoreId};
+use pontoon_testing::Random;
 
 use super::group::{Append, BATCH_BYTES, Follower, Group, Sends};
-use super::rng::Rng;
 
 /// Fault rates, per thousand events or messages.
 #[derive(Clone, Copy, Debug)]
@@ -88,7 +88,7 @@ enum Message {
 }
 
 pub(crate) struct World {
-    rng: Rng,
+    rng: Random,
     profile: Profile,
     pools: Pools,
     groups: BTreeMap<GroupId, Group>,
@@ -106,7 +106,7 @@ const ME: StoreId = StoreId(1);
 const STORES: u64 = 5;
 
 impl World {
-    pub(crate) fn new(mut rng: Rng, profile: Profile) -> Self {
+    pub(crate) fn new(mut rng: Random, profile: Profile) -> Self {
         let mode = if rng.chance(200) { Mode::ElasticOnly } else { Mode::All };
         let limits = Limits { regular_bytes: 1 << 20, elastic_bytes: 1 << 20, forced_bytes: 2 << 20 };
         let mut world = Self {
@@ -161,7 +161,7 @@ impl World {
 
     fn pick(&mut self) -> Option<GroupId> {
         let n = self.groups.len();
-        (n > 0).then(|| *self.groups.keys().nth(self.rng.place(n)).expect("it is below the length"))
+        (n > 0).then(|| *self.groups.keys().nth(self.rng.below(n)).expect("it is below the length"))
     }
 
     /// Runs one event and checks the invariants.
@@ -174,7 +174,7 @@ impl World {
             match self.rng.below(100) {
                 0..30 => self.propose(),
                 30..60 if !self.network.is_empty() => {
-                    let at = self.rng.place(self.network.len());
+                    let at = self.rng.below(self.network.len());
                     let message = self.network.swap_remove(at);
                     if self.rng.chance(self.profile.duplicates) {
                         self.network.push(message.clone());
@@ -191,7 +191,7 @@ impl World {
                 _ => {}
             }
             if self.rng.chance(self.profile.replay) && !self.history.is_empty() {
-                let at = self.rng.place(self.history.len());
+                let at = self.rng.below(self.history.len());
                 let (group, from, admitted) = self.history[at];
                 self.deliver(Message::Report(group, from, admitted))?;
             }
@@ -205,7 +205,7 @@ impl World {
         }
         // Bound the number of messages in the network.
         while self.network.len() > 400 {
-            let at = self.rng.place(self.network.len());
+            let at = self.rng.below(self.network.len());
             self.network.swap_remove(at);
         }
         self.history.truncate(2_000);
@@ -393,7 +393,7 @@ impl World {
         if group.followers.is_empty() {
             return;
         }
-        let at = self.rng.place(group.followers.len());
+        let at = self.rng.below(group.followers.len());
         let (replica, follower) = group.followers.iter_mut().nth(at).expect("it is below the length");
         if self.rng.chance(600) {
             follower
@@ -413,7 +413,7 @@ impl World {
             if self.history.len() < 2_000 {
                 self.history.push(report);
             } else {
-                let at = self.rng.place(self.history.len());
+                let at = self.rng.below(self.history.len());
                 self.history[at] = report;
             }
             if !self.rng.chance(self.profile.vector_loss) {
@@ -431,7 +431,7 @@ impl World {
             return;
         }
         let calm = !self.rng.chance(150);
-        let at = self.rng.place(group.progress.len());
+        let at = self.rng.below(group.progress.len());
         let replica = *group.progress.keys().nth(at).expect("it is below the length");
         let state = group.progress[&replica].sends;
         match (state, self.rng.below(10)) {
@@ -480,7 +480,7 @@ impl World {
                 self.pools.set_limits(limits);
             }
             8 => {
-                self.pools.set_mode(Mode::ALL[self.rng.place(3)]);
+                self.pools.set_mode(Mode::ALL[self.rng.below(3)]);
                 self.pending.extend(self.groups.keys());
             }
             9 => {
@@ -521,7 +521,7 @@ impl World {
                 }
             }
             2 if !others.is_empty() => {
-                let gone = others[self.rng.place(others.len())];
+                let gone = others[self.rng.below(others.len())];
                 configuration.voters.remove(&gone);
                 configuration.outgoing_voters.remove(&gone);
                 configuration.learners.remove(&gone);

@@ -10,6 +10,8 @@ use pontoon_kv::{Engine, MaintenanceStats};
 use pontoon_node::{FlowView, Node};
 use pontoon_tls::ConnectionLimit;
 use pontoon_transport::{Direction, LinkStatus};
+use procfs_core::FromRead as _;
+use procfs_core::process::StatM;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -447,9 +449,6 @@ impl Collector for NodeMetrics {
 
 /// Returns the process's resident set size, or 0 if the kernel does not report it.
 pub fn resident_bytes() -> u64 {
-    let pages = std::fs::read_to_string("/proc/self/statm")
-        .ok()
-        .and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok())
-        .unwrap_or(0);
+    let pages = StatM::from_file("/proc/self/statm").map_or(0, |memory| memory.resident);
     pages * rustix::param::page_size() as u64
 }

@@ -13,7 +13,7 @@ use tonic::body::Body;
 
 use super::requests::Requests;
 use super::schema::{Call, SCHEMA};
-use super::{parse, print, websocket};
+use super::{parse, print};
 use crate::admission::receiving::ReceivingLayer;
 
 const TXN: &str = "/v3/kv/txn";
@@ -57,7 +57,6 @@ pub fn exercise(data: &[u8]) {
             "chunking changes the result"
         );
     }
-    websocket::read_all(input);
 }
 
 /// Returns the gRPC messages of a request body that arrives in chunks, and whether the body was rejected.
@@ -88,29 +87,22 @@ fn translate(call: &'static Call, text: &[u8], chunk_bytes: usize) -> (Vec<Bytes
 mod tests {
     use super::*;
 
-    /// One valid input for each of [`PATHS`], and WebSocket frames.
-    const SEEDS: [&[u8]; 7] = [
+    /// One valid input for each of [`PATHS`].
+    const SEEDS: [&[u8]; 6] = [
         br#"{"compare":[{"key":"aw==","target":"MOD","mod_revision":"7"}],"success":[{"request_txn":{"failure":[{"requestPut":{"key":"aw"}}]}}]}"#,
         br#"{"key":"a-_w","value":"dmFsdWU=","lease":-1,"prev_kv":true,"unknown":[1.5e3,{"a":null}]}"#,
         br#"{"key":"AA==","range_end":"AA==","limit":"9223372036854775807","sort_order":2,"sortTarget":"VALUE"}"#,
         br#"{"create_request":{"key":"aw==","filters":["NOPUT",1]}} {"cancel_request":{"watch_id":3}}"#,
         b"{\"ID\":\"1\"}\n{\"ID\":2}\n",
         br#"{"name":"a\u00e9\ud83d\ude00\n\"","perm":{"permType":"READWRITE","key":"aw=="}}"#,
-        b"\x01\x82abcd\x1a\x1f\x89\x80abcd\x80\xfe\x00\x02abcdxy\x88\x80abcd",
     ];
     const TOKENS: [&str; 12] =
         ["{", "}", "[", "]", "\"", "\\", "\\u", ",", ":", "null", "-0", "99999999999999999999"];
 
     #[test]
     fn mutated_requests_keep_the_guarantees() {
-        // xorshift64, with a fixed seed.
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut below = |end: usize| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 16) as usize % end
-        };
+        let mut random = pontoon_testing::Random(1);
+        let mut below = |end: usize| random.below(end);
         for case in 0..20_000 {
             let seed = case % SEEDS.len();
             let mut input = SEEDS[seed].to_vec();

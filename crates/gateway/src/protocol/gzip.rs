@@ -1,13 +1,12 @@
 //! Decompresses the messages of a call with `grpc-encoding: gzip` (RFC 1952).
 
+use std::io::Read as _;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
+use flate2::bufread::GzDecoder;
 use http_body::Frame;
-use miniz_oxide::inflate::TINFLStatus;
-use miniz_oxide::inflate::core::inflate_flags::TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
-use miniz_oxide::inflate::core::{DecompressorOxide, decompress};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -17,49 +16,23 @@ use crate::admission::receiving::{Received, too_long};
 /// The gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
 
-// The flags of a gzip header.
-const HAS_HEADER_CRC: u8 = 2;
-const HAS_EXTRA: u8 = 4;
-const HAS_NAME: u8 = 8;
-const HAS_COMMENT: u8 = 16;
-
-/// Splits one gzip member into its DEFLATE stream, and the CRC and size of its content.
-fn split(member: &[u8]) -> Option<(&[u8], u32, u32)> {
-    let (&[0x1f, 0x8b, 8, flags @ ..0x20, ..], mut rest) = member.split_first_chunk::<10>()? else {
-        return None;
-    };
-    if flags & HAS_EXTRA != 0 {
-        let (length, extra) = rest.split_first_chunk()?;
-        rest = extra.get(usize::from(u16::from_le_bytes(*length))..)?;
-    }
-    for _ in [HAS_NAME, HAS_COMMENT].into_iter().filter(|flag| flags & flag != 0) {
-        rest = &rest[memchr::memchr(0, rest)? + 1..];
-    }
-    if flags & HAS_HEADER_CRC != 0 {
-        rest = rest.get(2..)?;
-    }
-    let (rest, size) = rest.split_last_chunk()?;
-    let (deflated, crc) = rest.split_last_chunk()?;
-    Some((deflated, u32::from_le_bytes(*crc), u32::from_le_bytes(*size)))
-}
-
 /// Returns the content of `member` with its gRPC prefix. It allocates only the declared size, and only if that is within the limit.
 fn inflate(member: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     let invalid = || Status::invalid_argument("pontoon: a compressed message is not one valid gzip member");
-    let (deflated, crc, declared) = split(member).ok_or_else(invalid)?;
+    // A member ends with the size of its content.
+    let declared = u32::from_le_bytes(*member.last_chunk().ok_or_else(invalid)?);
     let size = declared as usize;
     if size > bytes_max {
         return Err(too_long(size, bytes_max));
     }
-    // Allocate one spare byte, which reveals content that is longer than the gzip trailer declares.
-    let mut message = vec![0; PREFIX_BYTES + size + 1];
+    let mut message = vec![0; PREFIX_BYTES + size];
     message[1..PREFIX_BYTES].copy_from_slice(&declared.to_be_bytes());
-    let (content, flags) = (&mut message[PREFIX_BYTES..], TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF);
-    let result = decompress(&mut Box::<DecompressorOxide>::default(), deflated, content, 0, flags);
-    if result != (TINFLStatus::Done, deflated.len(), size) || crc32fast::hash(&content[..size]) != crc {
+    let mut decoder = GzDecoder::new(member);
+    decoder.read_exact(&mut message[PREFIX_BYTES..]).map_err(|_| invalid())?;
+    // The read at the end of the content verifies the checksum.
+    if !matches!(decoder.read(&mut [0]), Ok(0)) || !decoder.into_inner().is_empty() {
         return Err(invalid());
     }
-    message.pop();
     Ok(message.into())
 }
 

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use procfs_core::FromRead as _;
+use procfs_core::process::{Schedstat, Stat};
+
 /// Nanoseconds on a CPU, nanoseconds in a run queue, and turns on a CPU.
 pub(super) type Totals = [u64; 3];
 
@@ -15,10 +18,8 @@ pub(super) struct CpuClock {
 }
 
 /// Returns the nice value of the process or thread with this directory in `/proc`.
-fn nice(directory: &Path) -> Option<i32> {
-    let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
-    // It is the 17th field after the program's name, which may hold any character.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(16)?.parse().ok()
+fn nice(directory: &Path) -> Option<i64> {
+    Some(Stat::from_file(directory.join("stat")).ok()?.nice)
 }
 
 impl CpuClock {
@@ -27,9 +28,8 @@ impl CpuClock {
         let (own, threads) = (nice(Path::new("/proc/self")), std::fs::read_dir("/proc/self/task"));
         let threads = threads.into_iter().flatten().flatten().filter(|thread| nice(&thread.path()) <= own);
         let threads = threads.filter_map(|thread| {
-            let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-            let mut numbers = text.split_whitespace().map(|number| number.parse().ok());
-            Some((thread.file_name(), [numbers.next()??, numbers.next()??, numbers.next()??]))
+            let times = Schedstat::from_file(thread.path().join("schedstat")).ok()?;
+            Some((thread.file_name(), [times.sum_exec_runtime, times.run_delay, times.pcount]))
         });
         let earlier = std::mem::replace(&mut self.threads, threads.collect());
         for (thread, now) in &self.threads {

@@ -1,19 +1,20 @@
 //! Request tracing, with optional export by OTLP over gRPC.
 //!
 //! The trace id comes from the client's `traceparent` header (W3C Trace Context), or else the store generates it. It appears
-//! in the store's log lines for the request, and is forwarded with the request. The few OTLP messages are defined here,
-//! because an OTLP library would take longer to build than the gateway.
+//! in the store's log lines for the request, and is forwarded with the request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use http::HeaderValue;
-use http::uri::PathAndQuery;
+use opentelemetry::trace::{SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceState};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_otlp::{RetryPolicy, SpanExporter, WithExportConfig as _, WithTonicConfig as _};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks};
 use tokio::sync::mpsc;
 use tonic::transport::Endpoint;
-
-use self::otlp::{AnyValue, Export, Exported, KeyValue, Resource, ResourceSpans, ScopeSpans, Span};
 
 /// The W3C Trace Context header.
 pub(crate) const PARENT: &str = "traceparent";
@@ -24,71 +25,6 @@ const BATCH_SPANS_MAX: usize = 1024;
 const EXPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for connecting to the collector, and for each export.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The subset of OTLP that is needed. Field numbers are those of `opentelemetry/proto` 1.x.
-mod otlp {
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct Export {
-        #[prost(message, repeated, tag = "1")]
-        pub(super) resource_spans: Vec<ResourceSpans>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct Exported {}
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct ResourceSpans {
-        #[prost(message, optional, tag = "1")]
-        pub(super) resource: Option<Resource>,
-        #[prost(message, repeated, tag = "2")]
-        pub(super) scope_spans: Vec<ScopeSpans>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct Resource {
-        #[prost(message, repeated, tag = "1")]
-        pub(super) attributes: Vec<KeyValue>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct ScopeSpans {
-        #[prost(message, repeated, tag = "2")]
-        pub(super) spans: Vec<Span>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct Span {
-        #[prost(bytes = "vec", tag = "1")]
-        pub(super) trace_id: Vec<u8>,
-        #[prost(bytes = "vec", tag = "2")]
-        pub(super) span_id: Vec<u8>,
-        #[prost(bytes = "vec", tag = "4")]
-        pub(super) parent_span_id: Vec<u8>,
-        #[prost(string, tag = "5")]
-        pub(super) name: String,
-        /// 2 is `SPAN_KIND_SERVER`.
-        #[prost(int32, tag = "6")]
-        pub(super) kind: i32,
-        #[prost(fixed64, tag = "7")]
-        pub(super) start_time_unix_nano: u64,
-        #[prost(fixed64, tag = "8")]
-        pub(super) end_time_unix_nano: u64,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct KeyValue {
-        #[prost(string, tag = "1")]
-        pub(super) key: String,
-        #[prost(message, optional, tag = "2")]
-        pub(super) value: Option<AnyValue>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct AnyValue {
-        #[prost(string, tag = "1")]
-        pub(super) string_value: String,
-    }
-}
 
 /// The trace context that a client sent with its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +62,7 @@ pub struct Traces(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    spans: mpsc::Sender<Span>,
+    spans: mpsc::Sender<SpanData>,
     /// The state of the generator for trace and span ids.
     next: AtomicU64,
 }
@@ -141,16 +77,21 @@ impl Traces {
         url: &str,
         store: &str,
         seed: u64,
-    ) -> Result<(Self, impl Future<Output = ()> + use<>), tonic::transport::Error> {
+    ) -> anyhow::Result<(Self, impl Future<Output = ()> + use<>)> {
         let endpoint =
             Endpoint::from_shared(url.to_owned())?.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT);
         let (spans, waiting) = mpsc::channel(QUEUED_SPANS_MAX);
-        let attribute = |key: &str, value: &str| KeyValue {
-            key: key.to_owned(),
-            value: Some(AnyValue { string_value: value.to_owned() }),
-        };
-        let attributes = vec![attribute("service.name", "pontoon"), attribute("service.instance.id", store)];
-        let sending = send(endpoint, Resource { attributes }, waiting);
+        let mut exporter = SpanExporter::builder()
+            .with_tonic()
+            .with_channel(endpoint.connect_lazy())
+            .with_timeout(EXPORT_TIMEOUT)
+            .with_retry_policy(RetryPolicy::disabled())
+            .build()?;
+        let instance = KeyValue::new("service.instance.id", store.to_owned());
+        exporter.set_resource(
+            &Resource::builder_empty().with_service_name("pontoon").with_attribute(instance).build(),
+        );
+        let sending = send(exporter, waiting);
         Ok((Self(Arc::new(Inner { spans, next: AtomicU64::new(seed) })), sending))
     }
 
@@ -163,16 +104,21 @@ impl Traces {
         let number = || self.0.next.fetch_add(0x9e37_79b9_7f4a_7c15, Relaxed).max(1);
         let trace =
             parent.map_or_else(|| u128::from(number()) << 64 | u128::from(number()), |parent| parent.trace);
-        let end = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let span = Span {
-            trace_id: trace.to_be_bytes().to_vec(),
-            span_id: number().to_be_bytes().to_vec(),
-            parent_span_id: parent.map_or_else(Vec::new, |parent| parent.span.to_be_bytes().to_vec()),
-            name: name.to_owned(),
-            kind: 2,
-            start_time_unix_nano: nanos(end.saturating_sub(took)),
-            end_time_unix_nano: nanos(end),
+        let (end_time, flags) = (SystemTime::now(), TraceFlags::SAMPLED);
+        let span = SpanData {
+            span_context: SpanContext::new(trace.into(), number().into(), flags, false, TraceState::NONE),
+            parent_span_id: parent.map_or(SpanId::INVALID, |parent| parent.span.into()),
+            parent_span_is_remote: parent.is_some(),
+            span_kind: SpanKind::Server,
+            name: name.to_owned().into(),
+            start_time: end_time.checked_sub(took).unwrap_or(end_time),
+            end_time,
+            attributes: Vec::new(),
+            dropped_attributes_count: 0,
+            events: SpanEvents::default(),
+            links: SpanLinks::default(),
+            status: Status::Unset,
+            instrumentation_scope: InstrumentationScope::default(),
         };
         // A slow or unreachable collector only loses spans. It never delays requests.
         let _ = self.0.spans.try_send(span);
@@ -180,35 +126,18 @@ impl Traces {
 }
 
 /// Exports queued spans in batches. A failed batch is dropped.
-async fn send(endpoint: Endpoint, resource: Resource, mut waiting: mpsc::Receiver<Span>) {
-    let channel = endpoint.connect_lazy();
-    let path = PathAndQuery::from_static("/opentelemetry.proto.collector.trace.v1.TraceService/Export");
+async fn send(exporter: SpanExporter, mut waiting: mpsc::Receiver<SpanData>) {
     let mut is_reachable = true;
-    let mut spans = Vec::new();
     loop {
-        if spans.len() < BATCH_SPANS_MAX {
+        if waiting.len() < BATCH_SPANS_MAX {
             tokio::time::sleep(EXPORT_INTERVAL).await;
         }
-        spans.clear();
-        while spans.len() < BATCH_SPANS_MAX
-            && let Ok(span) = waiting.try_recv()
-        {
-            spans.push(span);
-        }
+        let spans: Vec<_> = std::iter::from_fn(|| waiting.try_recv().ok()).take(BATCH_SPANS_MAX).collect();
         if spans.is_empty() {
             continue;
         }
-        let scope_spans = vec![ScopeSpans { spans: spans.clone() }];
-        let export =
-            Export { resource_spans: vec![ResourceSpans { resource: Some(resource.clone()), scope_spans }] };
-        let mut client = tonic::client::Grpc::new(channel.clone());
-        let answer = async {
-            client.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
-            let codec = tonic_prost::ProstCodec::<Export, Exported>::default();
-            client.unary(tonic::Request::new(export), path.clone(), codec).await
-        };
-        match answer.await {
-            Ok(_) => is_reachable = true,
+        match exporter.export(spans).await {
+            Ok(()) => is_reachable = true,
             Err(error) if std::mem::take(&mut is_reachable) => {
                 tracing::warn!(%error, "cannot export traces to the --otlp collector; dropping them until it recovers");
             }
@@ -219,14 +148,13 @@ async fn send(endpoint: Endpoint, resource: Resource, mut waiting: mpsc::Receive
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-    use std::future::{Ready, ready};
-    use std::pin::Pin;
-    use std::task::{Context, Poll};
-
-    use http::Request;
-    use tonic::body::Body;
-    use tower::Service;
+    use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
+        TraceService, TraceServiceServer,
+    };
+    use opentelemetry_proto::tonic::collector::trace::v1::{
+        ExportTraceServiceRequest as Export, ExportTraceServiceResponse as Exported,
+    };
+    use opentelemetry_proto::tonic::common::v1::any_value::Value;
 
     use super::*;
 
@@ -254,35 +182,11 @@ mod tests {
     #[derive(Clone)]
     struct Collector(mpsc::UnboundedSender<Export>);
 
-    impl tonic::server::NamedService for Collector {
-        const NAME: &'static str = "opentelemetry.proto.collector.trace.v1.TraceService";
-    }
-
-    impl tonic::server::UnaryService<Export> for Collector {
-        type Response = Exported;
-        type Future = Ready<Result<tonic::Response<Exported>, tonic::Status>>;
-
-        fn call(&mut self, request: tonic::Request<Export>) -> Self::Future {
+    #[tonic::async_trait]
+    impl TraceService for Collector {
+        async fn export(&self, request: tonic::Request<Export>) -> tonic::Result<tonic::Response<Exported>> {
             self.0.send(request.into_inner()).expect("the test listens");
-            ready(Ok(tonic::Response::new(Exported {})))
-        }
-    }
-
-    impl Service<Request<Body>> for Collector {
-        type Response = http::Response<Body>;
-        type Error = Infallible;
-        type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-            Poll::Ready(Ok(()))
-        }
-
-        fn call(&mut self, request: Request<Body>) -> Self::Future {
-            let this = self.clone();
-            Box::pin(async move {
-                let codec = tonic_prost::ProstCodec::<Exported, Export>::default();
-                Ok(tonic::server::Grpc::new(codec).unary(this, request).await)
-            })
+            Ok(tonic::Response::new(Exported::default()))
         }
     }
 
@@ -293,7 +197,9 @@ mod tests {
         let (sender, mut exports) = mpsc::unbounded_channel();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         tokio::spawn(
-            tonic::transport::Server::builder().add_service(Collector(sender)).serve_with_incoming(incoming),
+            tonic::transport::Server::builder()
+                .add_service(TraceServiceServer::new(Collector(sender)))
+                .serve_with_incoming(incoming),
         );
         let (traces, sending) = Traces::start(&url, "n1", 7).expect("a URL");
         tokio::spawn(sending);
@@ -303,8 +209,10 @@ mod tests {
         traces.export("Txn", None, Duration::ZERO);
         let export = exports.recv().await.expect("an export");
         let exports = &export.resource_spans[0];
-        let store = exports.resource.as_ref().expect("set").attributes[1].value.as_ref().expect("set");
-        assert_eq!(store.string_value, "n1");
+        let attributes = &exports.resource.as_ref().expect("set").attributes;
+        let store =
+            attributes.iter().find(|it| it.key == "service.instance.id").and_then(|it| it.value.clone());
+        assert_eq!(store.expect("set").value, Some(Value::StringValue("n1".to_owned())));
         let spans = &exports.scope_spans[0].spans;
         assert_eq!(spans.iter().map(|span| span.name.as_str()).collect::<Vec<_>>(), ["Put", "Txn"]);
         assert_eq!(

@@ -1,5 +1,7 @@
 use std::collections::BTreeSet;
 
+use pontoon_testing::Random;
+
 use super::super::commands::meta_command::{CreateGroup, PromoteStore, RemoveStore, RetireGroup};
 use super::super::commands::{MetaCommand, MetaReply};
 use super::super::records::{GroupKind, Retirement, VOTERS_MAX};
@@ -355,28 +357,6 @@ fn a_learner_store_votes_when_it_is_promoted() {
     assert!(world.change(Change::PromoteStore(PromoteStore { store: 4 })).is_done());
     world.settle();
     assert_eq!((world.meta(), world.on(1)), (vec![1, 2, 3, 4], vec![1, 2, 3, 4]));
-}
-
-/// A SplitMix64 random number generator.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: usize) -> usize {
-        (self.next() % n as u64) as usize
-    }
-
-    fn pick<T: Copy>(&mut self, from: impl Iterator<Item = T>) -> Option<T> {
-        let all: Vec<_> = from.collect();
-        (!all.is_empty()).then(|| all[self.below(all.len())])
-    }
 }
 
 /// Stores join, leave, fail and are kicked, while steps and completions are applied partially, late and twice. The invariants

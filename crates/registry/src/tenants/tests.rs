@@ -208,11 +208,8 @@ fn a_shard_of_release_0_3_is_reported_while_a_deleted_tenant_can_open_it() {
 fn no_sequence_of_commands_lets_a_key_open_another_tenant() {
     const NAMES: [&str; 5] = ["a", "b", "a-events", "a-leases", "b-events"];
     for seed in 0..300_u64 {
-        let mut state = seed;
-        let mut random = |bound: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            usize::try_from(state >> 40).expect("24 bits") % bound
-        };
+        let mut generator = pontoon_testing::Random(seed);
+        let mut random = |bound: usize| generator.below(bound);
         let mut cluster = Cluster::new(false);
         let (mut tenant_of, mut tenant_of_key) = (BTreeMap::new(), BTreeMap::new());
         for step in 0..30 {

@@ -8,6 +8,7 @@ use std::path::Path;
 use clap::Args;
 use pontoon_cli::units;
 use pontoon_kv::EngineOptions;
+use procfs_core::{FromRead as _, ProcessCGroups};
 
 const MIB: u64 = 1 << 20;
 
@@ -134,6 +135,7 @@ fn available(root: &Path) -> Option<u64> {
     cgroup_limits(root).into_iter().chain(machine_memory(root)).min()
 }
 
+/// Reads `MemTotal`. `procfs_core::Meminfo` would fail if any of 20 other fields were missing, and the pools would then be too small.
 fn machine_memory(root: &Path) -> Option<u64> {
     let text = fs::read_to_string(root.join("proc/meminfo")).ok()?;
     let kib = text.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"))?;
@@ -144,19 +146,15 @@ fn machine_memory(root: &Path) -> Option<u64> {
 /// cgroup as the root of the hierarchy, which is the last ancestor.
 fn cgroup_limits(root: &Path) -> Vec<u64> {
     let mut limits = Vec::new();
-    for line in fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default().lines() {
-        let Some((controllers, path)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'))
-        else {
-            continue;
-        };
-        let (mount, files) = match controllers {
-            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"][..]),
-            _ if controllers.split(',').any(|name| name == "memory") => {
+    for cgroup in ProcessCGroups::from_file(root.join("proc/self/cgroup")).into_iter().flatten() {
+        let (mount, files) = match &cgroup.controllers[..] {
+            [] => ("sys/fs/cgroup", &["memory.max", "memory.high"][..]),
+            controllers if controllers.iter().any(|name| name == "memory") => {
                 ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..])
             }
             _ => continue,
         };
-        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+        for group in Path::new(cgroup.pathname.trim_start_matches('/')).ancestors() {
             // The file of a cgroup without a memory limit holds "max", which does not parse and is skipped.
             let limit = |file| {
                 fs::read_to_string(root.join(mount).join(group).join(file)).ok()?.trim().parse::<u64>().ok()

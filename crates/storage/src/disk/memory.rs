@@ -8,6 +8,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
+
 use crate::disk::{Disk, DiskFile};
 
 /// The unit of atomic writes, in bytes.
@@ -113,17 +116,13 @@ pub struct MemoryDisk {
     shared: Arc<Shared>,
 }
 
-/// A SplitMix64 random number generator, implemented here so that a seed always yields the same sequence.
+/// A generator whose sequence depends only on its seed.
 #[derive(Clone, Debug)]
-struct Random(u64);
+struct Random(SplitMix64);
 
 impl Random {
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
     fn below(&mut self, n: u64) -> u64 {
         self.next() % n.max(1)
@@ -175,7 +174,7 @@ impl MemoryDisk {
     pub fn after_power_cut(&self, at: usize, seed: u64) -> (Self, Option<u64>) {
         let inner = self.lock();
         let record = inner.record.as_deref().unwrap_or_default();
-        let mut random = Random(seed);
+        let mut random = Random(SplitMix64::seed_from_u64(seed));
         let mut durable = inner.start.clone();
         let mut unsynced: BTreeMap<FileId, Vec<&Op>> = BTreeMap::new();
         let mut unsynced_names: Vec<&Op> = Vec::new();

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use pontoon_raft_core::types::*;
 use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_storage::{Batch, GroupWrite, LogStore, OpenError, Options, RecoveryReport, StoreFailed};
+pub(crate) use pontoon_testing::Random;
 
 pub(crate) fn replica(n: u64) -> ReplicaId {
     ReplicaId { store: StoreId(n), number: 1 }
@@ -238,24 +239,6 @@ impl Model {
             }
             assert_eq!(store.term(GroupId(*id), g.snapshot.index), Some(g.snapshot.term));
         }
-    }
-}
-
-/// A SplitMix64 generator. A seed yields the same sequence on every platform.
-#[derive(Clone, Debug)]
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-    /// Returns a number in `from..=to`.
-    pub(crate) fn between(&mut self, from: u64, to: u64) -> u64 {
-        from + self.next() % (to - from + 1)
     }
 }
 

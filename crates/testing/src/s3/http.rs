@@ -48,13 +48,7 @@ impl Request {
 
 /// Decodes percent escapes.
 fn decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut decoded = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        decoded.push(u8::from_str_radix(&part[..2], 16).expect("two hexadecimal digits"));
-        decoded.extend_from_slice(&part.as_bytes()[2..]);
-    }
-    String::from_utf8(decoded).expect("UTF-8")
+    percent_encoding::percent_decode_str(text).decode_utf8().expect("UTF-8").into_owned()
 }
 
 pub(super) struct Response {

@@ -35,7 +35,7 @@ fn random_writes(random: &mut Random, appended: &mut u64) -> Batch {
         let slot = random.below(5) as u8;
         let (key, len) = match table {
             Table::History => (history_key(slot, n), [100, 3_000, 9_000][random.below(3) as usize]),
-            Table::Current => (random.key(), random.below(400) as usize),
+            Table::Current => (random_key(random), random.below(400) as usize),
             _ => (vec![random.below(256) as u8], 50),
         };
         match random.below(300) {
@@ -45,7 +45,7 @@ fn random_writes(random: &mut Random, appended: &mut u64) -> Batch {
                 batch.remove_range(table, &key, &last);
             }
             1..4 => batch.remove(table, &key),
-            _ => batch.insert(table, &key, vec![random.next() as u8; len]),
+            _ => batch.insert(table, &key, vec![random.next_u64() as u8; len]),
         }
     }
     batch

@@ -28,8 +28,8 @@ fn fill_and_delete(deleted: u8, records: u64) -> (Database, Model) {
         for _ in 0..records / 4 {
             let owner = random.below(OWNERS.into()) as u8;
             let text = if owner == deleted { SECRET } else { b"of another tenant" };
-            batch.insert(Table::Current, key(owner, text, random.next()), random.bytes(400));
-            batch.insert(Table::History, history_key(owner, random.next()), text.repeat(20));
+            batch.insert(Table::Current, key(owner, text, random.next_u64()), random.bytes(400));
+            batch.insert(Table::History, history_key(owner, random.next_u64()), text.repeat(20));
         }
         db.commit(&batch).unwrap();
         db.persist().unwrap();
@@ -99,7 +99,7 @@ fn an_erasure_removes_leaves_and_separators_while_other_owners_write() {
             let ended = begin(&db, deleted);
             let result = loop {
                 let (mut batch, owner) = (Batch::default(), (deleted + 1 + random.below(4) as u8) % OWNERS);
-                let key = key(owner, b"of another tenant", random.next());
+                let key = key(owner, b"of another tenant", random.next_u64());
                 batch.insert(Table::Current, &key, b"new");
                 model.insert((Table::Current, key), b"new".to_vec());
                 db.commit(&batch).unwrap();

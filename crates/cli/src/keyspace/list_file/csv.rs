@@ -81,7 +81,7 @@ pub(super) fn entries(text: &str, warnings: &mut Vec<String>) -> Result<Option<V
                 "it may repeat the header or name a keyspace; remove the line, or move it to line {}",
                 header_number + 1
             )),
-            Ok(row) => entry(&columns, &row, name_index, delimiter),
+            Ok(row) => entry(&columns, &row, name_index),
         };
         found.push((location, entry));
     }
@@ -144,30 +144,23 @@ fn heads_next_row(text: &str, index: usize, delimiter: char) -> bool {
 
 /// Splits a record into trimmed cells.
 fn cells(record: &str, delimiter: char) -> Result<Vec<String>, BadQuote> {
-    let (mut cells, mut cell) = (Vec::new(), String::new());
-    let (mut is_quoted, mut was_quoted) = (false, false);
-    let mut chars = record.chars().peekable();
-    while let Some(c) = chars.next() {
-        match c {
-            '"' if is_quoted && chars.next_if_eq(&'"').is_some() => cell.push('"'),
-            '"' if is_quoted => (is_quoted, was_quoted) = (false, true),
-            c if is_quoted => cell.push(c),
-            c if c == delimiter => {
-                cells.push(std::mem::take(&mut cell));
-                was_quoted = false;
-            }
-            // A stray quote may have opened this cell in an earlier row, so accepting the text could hide the rows between.
-            c if was_quoted && !c.is_whitespace() => return Err(BadQuote::TextFollows),
-            '"' if cell.trim().is_empty() => is_quoted = true,
-            c => cell.push(c),
-        }
+    // The csv crate accepts any quoting. A further delimiter yields an empty cell, unless a quote is still open.
+    let text = format!("{record}{delimiter}");
+    let mut row = ::csv::StringRecord::new();
+    let read = ::csv::ReaderBuilder::new()
+        .has_headers(false)
+        .delimiter(delimiter as u8)
+        .from_reader(text.as_bytes())
+        .read_record(&mut row);
+    let mut cells: Vec<_> = row.iter().collect();
+    if read.is_err() || cells.pop() != Some("") {
+        return Err(BadQuote::NotClosed);
     }
-    cells.push(cell);
-    if is_quoted {
-        Err(BadQuote::NotClosed)
-    } else {
-        Ok(cells.iter().map(|cell| cell.trim().to_owned()).collect())
-    }
+    // The crate appends text that follows a closing quote to the cell. A stray quote may have opened that cell in an earlier row,
+    // so accepting the text could hide the rows between.
+    let is_verbatim = |cell: &str| record.contains(cell) || record.contains(&cell.replace('"', "\"\""));
+    let cells = cells.into_iter().map(str::trim);
+    cells.map(|cell| is_verbatim(cell).then(|| cell.to_owned()).ok_or(BadQuote::TextFollows)).collect()
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -207,21 +200,7 @@ fn columns(titles: &[String]) -> Result<Vec<Column>, String> {
     Ok(columns)
 }
 
-/// Finds two cells that look like one number with a thousands separator, such as `1,500`.
-fn split_number(row: &[String]) -> Option<&[String]> {
-    let is_number =
-        |cell: &str| (1..=3).contains(&cell.len()) && cell.bytes().all(|byte| byte.is_ascii_digit());
-    row.windows(2).find(|pair| is_number(&pair[0]) && is_number(&pair[1]) && pair[1].len() == 3)
-}
-
-fn entry(columns: &[Column], row: &[String], name_index: usize, delimiter: char) -> Result<Entry, String> {
-    if let Some(pair) = split_number(row).filter(|_| delimiter == ',' && row.len() > columns.len()) {
-        return Err(format!(
-            "the row has more cells than the header, and {:?} may be one number; write it without the comma, or remove the \
-             extra cells",
-            pair.join(",")
-        ));
-    }
+fn entry(columns: &[Column], row: &[String], name_index: usize) -> Result<Entry, String> {
     let mut entry = Entry::named(row.get(name_index).map_or("", |name| without_comment(name)))?;
     for (index, cell) in row.iter().enumerate().filter(|(_, cell)| !matches!(cell.as_str(), "" | "-")) {
         match columns.get(index) {

@@ -1,8 +1,5 @@
 //! Keyspace lists in JSON: names, objects, arrays of both, and the documents that `--output json` prints.
 
-use std::collections::BTreeSet;
-
-use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::Located;
@@ -38,57 +35,11 @@ const STATE_FIELDS: [&str; 18] = [
 /// Parses the value at the start of `text`, and returns it with its length.
 ///
 /// # Errors
-/// The value is malformed, or an object in it repeats a field, of which `serde_json` would keep only the last.
+/// The value is malformed.
 pub(super) fn first_value(text: &str) -> serde_json::Result<(Value, usize)> {
-    UniqueFields::deserialize(&mut serde_json::Deserializer::from_str(text))?;
     let mut values = serde_json::Deserializer::from_str(text).into_iter();
     let value = values.next().transpose()?.unwrap_or_default();
     Ok((value, values.byte_offset()))
-}
-
-/// Any JSON value in which no object repeats a field.
-struct UniqueFields;
-
-impl<'de> Deserialize<'de> for UniqueFields {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Self)
-    }
-}
-
-macro_rules! accept {
-    ($($method:ident($($value:ty)?)),*) => {$(
-        fn $method<E>(self $(, _: $value)?) -> Result<Self, E> {
-            Ok(self)
-        }
-    )*};
-}
-
-impl<'de> Visitor<'de> for UniqueFields {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a JSON value")
-    }
-
-    accept!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
-        while items.next_element::<Self>()?.is_some() {}
-        Ok(self)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
-        let mut seen = BTreeSet::new();
-        while let Some(field) = fields.next_key::<String>()? {
-            if let Some(field) = seen.replace(field) {
-                return Err(de::Error::custom(format!(
-                    "an object has the field {field:?} twice; remove one"
-                )));
-            }
-            fields.next_value::<Self>()?;
-        }
-        Ok(self)
-    }
 }
 
 /// The entries of one top-level value, which starts at `location`.

@@ -1,5 +1,6 @@
 //! The client whose path `explain` walks: its endpoints, its TLS files and its login.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -9,6 +10,7 @@ use pontoon_cluster::internal::time;
 use pontoon_cluster::{Endpoint, HostPort, UsageError, now_ms};
 use pontoon_proto::v1::HealthResponse;
 use pontoon_tls::{Certificate, ClientTls, Summary};
+use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{Failure, Fault, Outcome, Step};
@@ -244,9 +246,12 @@ fn read_credentials(path: &Path) -> anyhow::Result<(Files, Vec<Target>)> {
     let mut unpacked = None;
     if !path.is_dir() {
         let text = pontoon_platform::text::read(path).map_err(|error| unusable(&error.to_string()))?;
+        // The parser's error would quote the file, which holds a private key.
+        let secrets: Vec<Secret> = serde_saphyr::from_multiple(&text)
+            .map_err(|_| unusable("it is not the manifest of a Secret with `stringData`"))?;
         let dir = unpacked.insert(tempfile::tempdir().context("cannot create a temporary directory")?);
         for field in SECRET_FILES.into_iter().chain([SECRET_ENDPOINTS]) {
-            if let Some(value) = secret_field(&text, field) {
+            if let Some(value) = secrets.iter().find_map(|secret| secret.string_data.get(field)) {
                 std::fs::write(dir.path().join(field), value).context("cannot write a temporary file")?;
             }
         }
@@ -271,16 +276,11 @@ fn read_credentials(path: &Path) -> anyhow::Result<(Files, Vec<Target>)> {
     Ok((files, targets))
 }
 
-/// Returns a field of a Secret's `stringData`, in the form that `keyspace credentials` prints: one line, or a literal block.
-fn secret_field(manifest: &str, field: &str) -> Option<String> {
-    let indent = |line: &str| line.len() - line.trim_start().len();
-    let mut lines = manifest.lines().skip_while(|line| line.trim_end() != "stringData:");
-    let (depth, value) = lines
-        .find_map(|line| Some((indent(line), line.trim().strip_prefix(field)?.strip_prefix(':')?.trim())))?;
-    if !value.starts_with('|') {
-        return Some(value.trim_matches(['"', '\'']).to_owned());
-    }
-    Some(lines.take_while(|line| indent(line) > depth).flat_map(|line| [line.trim(), "\n"]).collect())
+/// The manifest of a Kubernetes Secret, in the form that `keyspace credentials` prints.
+#[derive(Deserialize)]
+struct Secret {
+    #[serde(default, rename = "stringData")]
+    string_data: BTreeMap<String, String>,
 }
 
 #[cfg(test)]

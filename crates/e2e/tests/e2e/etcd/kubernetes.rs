@@ -287,18 +287,8 @@ async fn follow(
     }
 }
 
-/// A small seeded generator, so that the keyspaces differ but runs are reproducible.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % sides
-    }
-}
-
 async fn play(mut server: ApiServer, seed: u64) -> ApiServer {
-    let mut dice = Dice(seed);
+    let mut random = pontoon_testing::Random(seed);
     let (requests, mut answers) = server.start_watch(1).await;
     let mut watched = BTreeMap::new();
     let grant = server.request(LeaseGrantRequest { ttl: 3660, id: 0 });
@@ -306,13 +296,13 @@ async fn play(mut server: ApiServer, seed: u64) -> ApiServer {
     let (mut writes, mut seen) = (0, 0);
     for round in 0..6 {
         for _ in 0..40 {
-            let name = format!("pod-{}", dice.roll(25));
+            let name = format!("pod-{}", random.below(25));
             let expected =
                 server.objects.get(&format!("{PREFIX}{name}")).map_or(0, |(_, revision)| *revision);
             // Occasionally simulate a conflict with another writer.
-            let expected = if dice.roll(5) == 0 { expected - 1 } else { expected };
+            let expected = if random.below(5) == 0 { expected - 1 } else { expected };
             let before = server.revision;
-            match dice.roll(4) {
+            match random.below(4) {
                 0 => server.create(&name, &format!("new {round}"), lease).await,
                 1 | 2 if expected > 0 => server.update(&name, &format!("status {round}"), expected).await,
                 _ if expected > 0 => server.delete(&name, expected).await,

@@ -107,11 +107,7 @@ async fn a_trim_frees_the_disk_and_reaches_new_replicas() {
     let (log, cli) = (client.log("events"), cluster.cli(0));
     log.create(0).await.expect("creates");
     append(&cli, 1);
-    let mut state = 1u64;
-    let noise = Bytes::from_iter((0..1 << 17).flat_map(|_| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state ^ (state >> 32)).to_le_bytes()
-    }));
+    let noise = Bytes::from(pontoon_testing::Random(1).bytes(1 << 20));
     let mut last = 0;
     for n in 0..80 {
         last = log.append(1000 + n, None, noise.clone()).await.expect("appends").index;

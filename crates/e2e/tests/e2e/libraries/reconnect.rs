@@ -22,7 +22,7 @@ const COMMANDS: std::ops::Range<u64> = 10..60;
 fn random_scripts_against_ovs() {
     let seed = variable("PONTOON_SEED").unwrap_or(1);
     let scripts = variable("PONTOON_SCRIPTS").unwrap_or(SCRIPTS);
-    let mut random = Random(seed);
+    let mut random = Random(pontoon_testing::Random(seed));
     let mut input = String::new();
     for number in 0..scripts {
         write_script(&mut input, &mut random, number);
@@ -187,16 +187,12 @@ fn any_command(out: &mut String, random: &mut Random) {
     writeln!(out, "{line}").expect("a string takes everything");
 }
 
-/// A SplitMix64 generator: small, and gives the same sequence on every platform.
-struct Random(u64);
+/// Draws the parts of a script.
+struct Random(pontoon_testing::Random);
 
 impl Random {
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     fn number(&mut self, below: u64) -> u64 {

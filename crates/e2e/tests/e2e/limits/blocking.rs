@@ -30,10 +30,6 @@ const LARGE_VALUE_BYTES: usize = 1_500_000;
 /// margin for allocator overhead.
 const POOL_CAP_MIB: u64 = 384;
 
-/// The memory growth allowed for the store in tests with WebSocket messages. It exceeds [`POOL_CAP_MIB`] because
-/// their buffers grow by doubling, and the allocator keeps the old ones for a while.
-const WEBSOCKET_CAP_MIB: u64 = 512;
-
 fn watch_request() -> WatchRequest {
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
@@ -165,17 +161,26 @@ async fn unread_streams_do_not_block_their_connection() {
     assert_eq!(found.kvs[0].value.len(), LARGE_VALUE_BYTES);
 }
 
-/// Opens a WebSocket, and sends the header of a text frame of `length`. The mask is zero.
+/// Opens a WebSocket, and sends the header of a text frame of `length`.
 fn websocket(cluster: &Cluster, path: &str, length: usize) -> Connection {
     let mut socket = Connection::open(cluster.stores[0].client);
     let headers = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     socket.write(&format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n"));
     assert_eq!(socket.answer(0).status, 101);
-    let header = [&[0x81, 0x80 | 127][..], &(length as u64).to_be_bytes(), &[0; 4]].concat();
-    socket.reader.get_mut().write_all(&header).expect("writes");
+    begin_text(&mut socket, length);
     socket.reader.get_ref().set_write_timeout(Some(PATIENCE)).expect("a socket");
     socket
+}
+
+/// Sends the header of a text frame of `length`. The mask is zero.
+fn begin_text(socket: &mut Connection, length: usize) {
+    let length = match (u8::try_from(length), u16::try_from(length)) {
+        (Ok(short @ ..126), _) => vec![0x80 | short],
+        (_, Ok(medium)) => [&[0x80 | 126][..], &medium.to_be_bytes()].concat(),
+        _ => [&[0x80 | 127][..], &(length as u64).to_be_bytes()].concat(),
+    };
+    socket.reader.get_mut().write_all(&[&[0x81][..], &length, &[0; 4]].concat()).expect("writes");
 }
 
 fn read_text(socket: &mut Connection) -> String {
@@ -191,13 +196,17 @@ fn read_text(socket: &mut Connection) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_websocket_message_of_many_requests_does_not_block_others() {
+async fn websocket_messages_of_many_requests_do_not_block_others() {
     let cluster = single_store().await;
-    // Use a moderate message size, because a debug build takes too long for the largest one. A unit test in
-    // `json/requests.rs` covers the largest size.
-    let text = "{}".repeat(40_000) + r#"{"create_request":{"key":"eA=="}}"#;
-    let mut sockets: Vec<_> = (0..2).map(|_| websocket(&cluster, "/v3/watch", text.len())).collect();
-    sockets.iter_mut().for_each(|socket| socket.write(&text));
+    let (many, create) = ("{}".repeat(4_000), r#"{"create_request":{"key":"eA=="}}"#);
+    let mut sockets: Vec<_> = (0..2).map(|_| websocket(&cluster, "/v3/watch", many.len())).collect();
+    for socket in &mut sockets {
+        socket.write(&many);
+        for text in [many.as_str(); 9].into_iter().chain([create]) {
+            begin_text(socket, text.len());
+            socket.write(text);
+        }
+    }
     assert_all_served(&cluster, 1).await;
     for socket in &mut sockets {
         assert!(read_text(socket).contains(r#""created":true"#));
@@ -208,7 +217,7 @@ async fn a_websocket_message_of_many_requests_does_not_block_others() {
 async fn unfinished_websocket_messages_hold_bounded_memory() {
     let cluster = single_store().await;
     let (cap, text) =
-        (MemoryCap::new(&cluster, 0, WEBSOCKET_CAP_MIB), format!(r#"{{"value":"{}"#, "A".repeat(3_000_000)));
+        (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), format!(r#"{{"value":"{}"#, "A".repeat(3_000_000)));
     let mut sockets = Vec::new();
     for _ in 0..200 {
         let mut socket = websocket(&cluster, "/v3/kv/put", text.len() + 2);

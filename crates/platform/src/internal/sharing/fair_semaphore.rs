@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use tokio::sync::oneshot;
 
 /// A waiter's key, and its place among the waiters of that key.
@@ -29,28 +31,21 @@ impl Rank {
 #[derive(Debug)]
 pub struct FairSemaphore(Mutex<State>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     free: usize,
     waiters: BTreeMap<Place, oneshot::Sender<Permit>>,
     last_key: u64,
-    draws: u64,
+    /// It repeats no number.
+    draws: SplitMix64,
     urgent_arrivals: u64,
 }
 
 impl State {
-    /// Returns the next number of SplitMix64, which repeats none.
-    fn draw(&mut self) -> u64 {
-        self.draws = self.draws.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.draws ^ (self.draws >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
     fn next_waiter(&mut self) -> Option<oneshot::Sender<Permit>> {
         let later = self.waiters.range((Excluded((self.last_key, Rank::LAST)), Unbounded)).next();
         let (&first @ (key, rank), _) = later.or_else(|| self.waiters.first_key_value())?;
-        let from = if matches!(rank, Rank::Urgent(_)) { rank } else { Rank::Random(self.draw()) };
+        let from = if matches!(rank, Rank::Urgent(_)) { rank } else { Rank::Random(self.draws.next_u64()) };
         let place =
             self.waiters.range((key, from)..=(key, Rank::LAST)).next().map_or(first, |(place, _)| *place);
         self.last_key = key;
@@ -75,7 +70,13 @@ impl FairSemaphore {
     /// Creates a semaphore with this many permits.
     #[must_use]
     pub fn new(permits: usize) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(State { free: permits, ..State::default() })))
+        Arc::new(Self(Mutex::new(State {
+            free: permits,
+            waiters: BTreeMap::new(),
+            last_key: 0,
+            draws: SplitMix64::seed_from_u64(0),
+            urgent_arrivals: 0,
+        })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -90,7 +91,7 @@ impl FairSemaphore {
 
     /// Waits for a permit on behalf of `key`. Dropping the future leaves the queue.
     pub async fn acquire(self: &Arc<Self>, key: u64) -> Permit {
-        self.acquire_with(key, |state| Rank::Random(state.draw())).await
+        self.acquire_with(key, |state| Rank::Random(state.draws.next_u64())).await
     }
 
     /// Like [`acquire`](Self::acquire), but ahead of the key's other waiters. Urgent waiters form a FIFO queue, so a caller must leave

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 fn send(connection: &mut Connection, kind: u8, text: &str) {
     let mask = [1, 2, 3, 4];
-    let mut frame = vec![0x80 | kind, 0x80 | 126];
-    frame.extend_from_slice(&(text.len() as u16).to_be_bytes());
+    assert!(text.len() < 126, "the length fits in seven bits");
+    let mut frame = vec![0x80 | kind, 0x80 | text.len() as u8];
     frame.extend_from_slice(&mask);
     frame.extend(text.bytes().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask));
     connection.reader.get_mut().write_all(&frame).expect("sends");
