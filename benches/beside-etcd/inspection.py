@@ -56,7 +56,7 @@ def authors(arguments: argparse.Namespace) -> None:
     with servers.start("pontoon", arguments.pontoon, secure=arguments.secure, as_admin=True) as stores:
 
         def measure(records: bool) -> tuple[float, float]:
-            stores.run("keyspace", "limit", "default", f"--record-authors={str(records).lower()}")
+            stores.run("keyspace", "set", "default", f"--record-authors={str(records).lower()}")
             before = stores.processor_seconds()
             figures = stores.run("bench", "put", "--keep", "--clients=64", "--warm-up=0s", f"--duration={1000 * arguments.seconds:.0f}ms")
             if figures["errors"]:

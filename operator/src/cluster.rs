@@ -108,11 +108,6 @@ fn has_code(error: &CallError, code: Code) -> bool {
     error.status().is_some_and(|status| status.code() == code)
 }
 
-/// Returns whether the cluster does not know the store, or the call.
-fn has_no_permit_for(error: &CallError) -> bool {
-    has_code(error, Code::NotFound) || has_code(error, Code::Unimplemented)
-}
-
 /// Treats one error code as success.
 fn unless<T>(code: Code, result: std::result::Result<T, CallError>) -> Result<()> {
     match result {
@@ -181,13 +176,8 @@ impl Cluster {
     /// Changes the definition of the keyspace `name`.
     pub async fn update(&self, name: &str, mut request: api::UpdateKeyspaceRequest) -> Result<()> {
         name.clone_into(&mut request.definition.get_or_insert_default().name);
-        match call!(self.admin, KeyspacesClient.update_keyspace, request) {
-            Err(error) if has_code(&error, Code::Unimplemented) => Err(Failure::new(
-                Reason::Refused,
-                "the store is older than 0.2.0; the settings apply once the stores are upgraded",
-            )),
-            updated => Ok(updated.map(drop)?),
-        }
+        call!(self.admin, KeyspacesClient.update_keyspace, request)?;
+        Ok(())
     }
 
     /// Makes the keyspace accept the certificates. Unless `is_shared`, the stores refuse a key that another keyspace accepts.
@@ -255,8 +245,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the causes if a store may not stop now. A pod that never joined has no store, and a cluster of release 0.2.0 has no
-    /// permits, so the readiness of the pods alone decides there.
+    /// Returns the causes if a store may not stop now. A pod that never joined has no store, so the readiness of the pods alone decides there.
     ///
     /// Keyspaces with fewer than three replicas are ignored, because they would block every rollout and node drain for ever.
     pub async fn check_stop(&self, store: &str) -> Result<Option<Vec<String>>> {
@@ -264,9 +253,9 @@ impl Cluster {
         match call!(self.admin, PlacementClient.check_stop, request) {
             Ok(found) => {
                 let is_needed = found.unavailable.is_some_and(|groups| groups.count > 0);
-                Ok((is_needed && found.grants_permits).then_some(found.unfit))
+                Ok(is_needed.then_some(found.unfit))
             }
-            Err(error) if has_no_permit_for(&error) => Ok(None),
+            Err(error) if has_code(&error, Code::NotFound) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -282,7 +271,7 @@ impl Cluster {
         let request = api::AcquirePermitRequest { store, holder, ttl_ms, ignore_unreplicated: true };
         match call!(self.admin, StoreMaintenanceClient.acquire_permit, request) {
             Ok(response) => Ok(response.permit.is_none().then_some(response.reasons)),
-            Err(error) if has_no_permit_for(&error) => Ok(None),
+            Err(error) if has_code(&error, Code::NotFound) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -298,7 +287,7 @@ impl Cluster {
         cached.as_ref()?.1.clone()
     }
 
-    /// The diagnosis that `pontoon explain` prints for a keyspace; `None` if the store did not respond or is older than 0.2.0.
+    /// The diagnosis that `pontoon explain` prints for a keyspace; `None` if the store did not respond.
     pub async fn diagnosis(&self, name: &str) -> Option<api::GroupDiagnosis> {
         let admin = self.admin.clone().with_timeout(STATISTICS_TIMEOUT);
         let request = api::HealthRequest { group: name.to_owned(), ..Default::default() };

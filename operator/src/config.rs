@@ -41,7 +41,7 @@ pub struct Config {
     #[arg(long, value_name = "URL")]
     pub backup_url: Option<String>,
     /// The backup's encryption key
-    #[arg(long, alias = "backup-key", value_name = "FILE", requires = "backup_url")]
+    #[arg(long, value_name = "FILE", requires = "backup_url")]
     pub encryption_key: Option<PathBuf>,
     /// The pontoon binary, which runs clones, restores and imports
     #[arg(long, value_name = "FILE", default_value = "/pontoon")]

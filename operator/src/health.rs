@@ -50,7 +50,7 @@ pub fn report(resource: &mut Keyspace, diagnosis: Option<&GroupDiagnosis>, no_qu
             "Healthy",
             None::<bool>,
             "NoDiagnosis",
-            "the store did not respond, or is older than 0.2.0",
+            "the store did not respond",
         ),
     }
     match problem {

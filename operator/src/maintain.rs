@@ -23,7 +23,7 @@ pub struct Args {
     #[arg(long, value_name = "NAMESPACE")]
     store_namespace: String,
     /// Replace the outdated pods of the StatefulSets with these labels
-    #[arg(long, value_name = "KEY=VALUE,..")]
+    #[arg(long, value_name = "KEY=VALUE,..", requires = "endpoint")]
     roll: Option<String>,
     /// Issue and renew the certificates of this CA
     #[arg(long, value_name = "JSON", value_parser = store_certificates::authority)]
@@ -81,8 +81,7 @@ pub async fn run(kube: kube::Client, args: Args) -> anyhow::Result<()> {
             ended = Arc::clone(&webhook).serve() => ended,
         }
     };
-    let connector = connector.as_deref();
-    let rollouts = args.roll.iter().map(|it| {
+    let rollouts = args.roll.iter().zip(connector.as_deref()).map(|(it, connector)| {
         repeat(ROLLOUT_INTERVAL, async move || rollout::step(kube, namespace, it, connector).await)
     });
     let issuers = args

@@ -103,13 +103,12 @@ fn if_unchanged(pod: &Pod) -> DeleteParams {
         .preconditions(Preconditions { uid: pod.uid(), resource_version: pod.resource_version() })
 }
 
-/// Replaces at most one pod. Returns the state of the rollout, for the log. `connector` is `None` under the chart of 0.2.0, which
-/// gives the pod no access to the stores.
+/// Replaces at most one pod. Returns the state of the rollout, for the log.
 pub async fn step(
     kube: &kube::Client,
     namespace: &str,
     selector: &str,
-    connector: Option<&Connector>,
+    connector: &Connector,
 ) -> anyhow::Result<String> {
     let api = Api::<Pod>::namespaced(kube.clone(), namespace);
     let set_api = Api::<StatefulSet>::namespaced(kube.clone(), namespace);
@@ -132,8 +131,7 @@ pub async fn step(
             format!("deleted the outdated pod {}, which was down", pod.name_any())
         }
         Step::Evict(pod) => {
-            if let Some(connector) = connector
-                && let Some(refusal) = permits::refusal(connector, pod, false).await?
+            if let Some(refusal) = permits::refusal(connector, pod, false).await?
             {
                 return Ok(format!("the rollout waits: {refusal}"));
             }

@@ -99,7 +99,7 @@ pub(crate) async fn run(args: ConsoleArgs, global: &Global) -> anyhow::Result<()
     let page = proxy.pass_on(Request::get("/console/").body(Body::empty())?).await?;
     anyhow::ensure!(
         page.status() == StatusCode::OK,
-        "the store does not serve the console to this command: it runs with --no-console, or an earlier version"
+        "the store does not serve the console to this command: it runs with --no-console"
     );
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port.unwrap_or(0))).await;
     let listener = listener.context("cannot listen on 127.0.0.1; give another --port")?;

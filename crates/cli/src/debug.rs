@@ -37,7 +37,7 @@ pub(crate) enum DebugCommand {
 struct Bundle {
     file: PathBuf,
     stores: Vec<String>,
-    /// The stores that did not respond, or whose version reports only its health.
+    /// The stores that did not respond, or sent only their health.
     incomplete: Vec<String>,
 }
 

@@ -47,7 +47,7 @@ struct Document {
 }
 
 fn row(event: Event) -> Row {
-    let rewind = || format!("pontoon keyspace rewind {} --to {} --dry-run", event.keyspace, event.revision);
+    let rewind = || format!("pontoon keyspace rewind {} --at {} --dry-run", event.keyspace, event.revision);
     Row { at: format_time(event.at_ms), rewind: (event.kind == EventKind::Deletion).then(rewind), event }
 }
 

@@ -24,7 +24,6 @@ use pontoon_proto::v1::{DescribeKeyspaceRequest, ListKeyspacesRequest, Unfinishe
 use serde::Serialize;
 
 use self::limits::{LimitUsage, Limits};
-use self::setting_flags::{LIMIT, SettingFlags};
 use crate::Global;
 use crate::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
 use crate::connect::{Retry, Unanswered, ask};
@@ -45,26 +44,6 @@ pub(crate) enum KeyspaceCommand {
     Create(definition::CreateArgs),
     /// Change a keyspace's replica count, access, leader zone, automatic compaction, host name aliases, quota or limits
     Set(definition::SetArgs),
-    /// Change a keyspace's quota, rate limits or service class; the same as `set`
-    #[command(hide = true)]
-    Limit {
-        /// The keyspace's name
-        name: String,
-        #[command(flatten)]
-        limits: SettingFlags<LIMIT>,
-    },
-    /// Restrict a keyspace to operators, its owners, and certificates bound to it; the same as `set --closed`
-    #[command(hide = true)]
-    Close {
-        /// The keyspace's name
-        name: String,
-    },
-    /// Open a closed keyspace to all clients; the same as `set --closed=false`
-    #[command(hide = true)]
-    Open {
-        /// The keyspace's name
-        name: String,
-    },
     /// Issue a client certificate for a keyspace, as files, a kubeadm configuration, API server flags or a Secret
     Credentials(Box<credentials::CredentialsArgs>),
     /// List and revoke the client certificates of keyspaces, or give a keyspace its own CA
@@ -241,9 +220,6 @@ async fn run_on_keyspace(command: KeyspaceCommand, global: &Global) -> anyhow::R
                 false => describe(name, global).await,
             }
         }
-        KeyspaceCommand::Limit { name, limits } => definition::run_limit(name, &limits.0, global).await,
-        KeyspaceCommand::Close { name } => definition::run_close(name, true, global).await,
-        KeyspaceCommand::Open { name } => definition::run_close(name, false, global).await,
         KeyspaceCommand::Credentials(args) => credentials::run(*args, global).await,
         KeyspaceCommand::Certificates(command) => certificates::run(command, global).await,
         KeyspaceCommand::Hosts(args) => hosts::run(args, global).await,

@@ -438,7 +438,7 @@ pub fn parse_translated<S: Args, B: Subcommand>(
         let passwords = args::password::obtain(&command, first)?;
         if !passwords.is_empty() {
             command = args::password::supply(command, &passwords);
-            matches = command.try_get_matches_from(args);
+            matches = command.clone().try_get_matches_from(args);
         }
     }
     let is_https = |url: &std::ffi::OsStr| url.to_string_lossy().trim().starts_with("https://");
@@ -453,7 +453,8 @@ pub fn parse_translated<S: Args, B: Subcommand>(
         | ErrorKind::DisplayVersion
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => Stop::Show(error),
         _ => {
-            let mut line = one_line(&error);
+            let removed = args::removed::explain(&command, given, &error);
+            let mut line = removed.unwrap_or_else(|| one_line(&error));
             // clap names the flag. If the value was not on the command line, add its origin.
             if let Some(ContextValue::String(argument)) = error.get(ContextKind::InvalidArg) {
                 let flag = argument.split([' ', '=']).next().unwrap_or_default();

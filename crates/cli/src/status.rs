@@ -189,8 +189,7 @@ impl From<GroupSummary> for GroupRow {
 #[derive(Serialize)]
 struct ClusterDocument {
     cluster: Hex,
-    /// The release whose formats and features the cluster uses; absent if the contacted store is older than 0.3.0.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    /// The release whose formats and features the cluster uses.
     cluster_version: String,
     stores: Vec<StoreRow>,
     groups: Vec<GroupRow>,

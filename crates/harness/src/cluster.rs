@@ -195,7 +195,7 @@ impl Cluster {
                 it.is_some()
             });
         }
-        self.run_until(0, &[&["keyspace", "limit", keyspace][..], &profile::LIMITS].concat(), |it| {
+        self.run_until(0, &[&["keyspace", "set", keyspace][..], &profile::LIMITS].concat(), |it| {
             it.is_some()
         });
         block_on(async || {

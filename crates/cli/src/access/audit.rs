@@ -39,7 +39,7 @@ pub(crate) struct AuditArgs {
     #[arg(long)]
     failed: bool,
     /// Keep printing new calls, one per line
-    #[arg(long, alias = "watch")]
+    #[arg(long)]
     follow: bool,
     /// Show every column in full, even if lines are wider than the terminal
     #[arg(long)]

@@ -97,7 +97,7 @@ pub(crate) struct JoinTokenArgs {
     #[command(subcommand)]
     command: Option<JoinTokenCommand>,
     /// The token expires after this time; at most 24h
-    #[arg(long = "valid-for", alias = "expires-in", value_name = "D", default_value = "15m", value_parser = join_token_lifetime)]
+    #[arg(long = "valid-for", value_name = "D", default_value = "15m", value_parser = join_token_lifetime)]
     expires_in: Duration,
     /// Write the token to this new file, which only you can read, instead of showing it
     #[arg(long, value_name = "FILE")]
@@ -117,7 +117,7 @@ fn join_token_lifetime(text: &str) -> Result<Duration, String> {
 #[derive(Args, Debug)]
 pub(crate) struct TokenArgs {
     /// The token expires after this time, such as 90d [default: never]
-    #[arg(long = "valid-for", alias = "expires-in", value_name = "D", value_parser = units::positive_duration)]
+    #[arg(long = "valid-for", value_name = "D", value_parser = units::positive_duration)]
     expires_in: Option<Duration>,
     /// Write the token to this new file, which only you can read, instead of showing it
     #[arg(long, value_name = "FILE")]

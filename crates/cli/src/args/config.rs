@@ -13,6 +13,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command};
 use pontoon_cluster::UsageError;
 
+use super::removed;
 use crate::login::refuse_if_open;
 
 /// Every environment variable begins with this; the flag follows in upper case, `-` as `_`.
@@ -22,15 +23,6 @@ pub(crate) const ENV_PREFIX: &str = "PONTOON_";
 /// cannot name another. `help`, `version` and `exit-with-parent` concern one invocation. `listen` belongs to
 /// `bench`; in a store's file it is more likely a mistake for a `listen-*` flag.
 const COMMAND_LINE_ONLY: [&str; 5] = ["help", "version", "config", "exit-with-parent", "listen"];
-
-/// The former names of flags, each with the id of the arguments that had it. Its variable and its key keep setting these
-/// arguments, and no others with the same new name.
-const FORMER_NAMES: [(&str, &str); 4] = [
-    ("backup-key", "encryption_key"),
-    ("expires-in", "expires_in"),
-    ("rename", "rename"),
-    ("watch", "watch"),
-];
 
 /// The credentials of commands. A relative path in a configuration file is looked up next to that file, and then in the working
 /// directory.
@@ -73,7 +65,7 @@ pub type Layer = BTreeMap<String, Setting>;
 /// Reads the settings of the environment and those of the file, in that order. `aliases` are accepted in addition to the flags.
 ///
 /// # Errors
-/// The file is unreadable or is not TOML, or has an unknown key, or a value that is not a string, number, boolean or list of these.
+/// A removed setting is set. The file is unreadable or is not TOML, or has an unknown key, or a value that is not a string, number, boolean or list of these.
 pub(crate) fn read(
     command: &Command,
     sources: &Sources<'_>,
@@ -81,7 +73,9 @@ pub(crate) fn read(
 ) -> Result<[Layer; 2], UsageError> {
     let mut flags = BTreeSet::new();
     collect_flags(command, &mut flags);
-    let aliases = &[aliases, &FORMER_NAMES.map(|(name, _)| name.to_owned())].concat();
+    if let Some((old, new)) = removed::SETTINGS.iter().find(|(old, _)| sources.variable(&variable(old)).is_some()) {
+        return Err(UsageError::new(removed::refusal(&variable(old), new.map(variable))));
+    }
     let file = config_file(sources).map(|path| read_file(&path, &flags, aliases)).transpose()?;
     let from_variable = |flag: &String| {
         let source = variable(flag);
@@ -209,6 +203,10 @@ fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Resul
     let mut keys = BTreeMap::new();
     for (key, value) in table {
         let flag = key.replace('_', "-");
+        if let Some((_, new)) = removed::SETTINGS.iter().find(|(old, _)| *old == flag) {
+            let new = new.map(|new| format!("`{}`", new.replace('-', "_")));
+            return Err(UsageError::new(removed::refusal(&format!("`{key}` in {file}"), new)));
+        }
         if !flags.contains(&flag) && !aliases.contains(&flag) {
             let meant = suggestion(&flag, flags).map(|meant| meant.replace('-', "_"));
             let hint = meant.map(|meant| format!(" (did you mean `{meant}`?)")).unwrap_or_default();
@@ -280,9 +278,7 @@ fn set_defaults(command: Command, settings: &Layer) -> Command {
             // Enumerated values are case-insensitive, whatever their source.
             let is_word = argument.get_action().takes_values() && !argument.get_possible_values().is_empty();
             let argument = if is_word { argument.ignore_case(true) } else { argument };
-            let former = FORMER_NAMES.iter().find(|(_, id)| argument.get_id() == id).map(|(name, _)| *name);
-            let Some(setting) =
-                argument.get_long().into_iter().chain(former).find_map(|name| settings.get(name))
+            let Some(setting) = argument.get_long().and_then(|name| settings.get(name))
             else {
                 return argument;
             };
@@ -319,18 +315,14 @@ mod tests {
     }
 
     #[test]
-    fn the_variable_of_a_former_name_sets_only_the_flags_that_had_it() {
-        let lifetime =
-            |id: &'static str| Command::new(id).arg(Arg::new(id).long("valid-for").alias("expires-in"));
-        let command = Command::new("pontoon").subcommands([lifetime("expires_in"), lifetime("valid_for")]);
-        let env = |name: &str| (name == "PONTOON_EXPIRES_IN").then(|| "1h".to_owned());
-        let layers = read(&command, &Sources { args: &[], env: &env }, &[]).expect("no file");
-        let (command, _) = apply(command, layers);
-        let value = |id: &str| {
-            let matches = command.clone().get_matches_from(["pontoon", id]);
-            matches.subcommand_matches(id).and_then(|matches| matches.get_one::<String>(id)).cloned()
-        };
-        assert_eq!((value("expires_in").as_deref(), value("valid_for")), (Some("1h"), None));
+    fn a_removed_setting_is_refused_with_its_replacement() {
+        let error = |env: &[_], file| parse("--data-dir d", env, file).expect_err("removed");
+        assert_eq!(
+            error(&[("PONTOON_BACKUP_KEY", "k")], None),
+            "PONTOON_BACKUP_KEY was removed; use PONTOON_ENCRYPTION_KEY"
+        );
+        assert!(error(&[], Some("backup_key = 'k'")).ends_with("was removed; use `encryption_key`"));
+        assert!(error(&[], Some("leaders_follow_clients = true")).ends_with("was removed; leave it out"));
     }
 
     /// Parses `serve ARGS` with this environment and this file.

@@ -48,7 +48,7 @@ pub(crate) struct KeyspaceRestoreArgs {
     saved_name: Option<String>,
 
     /// Take the backup's state at this revision or time: `2026-12-21 14:03:00` (UTC) or `10m ago` [default: the latest]
-    #[arg(long, alias = "to", value_name = "TIME|REVISION", value_parser = restore_point)]
+    #[arg(long, value_name = "TIME|REVISION", value_parser = restore_point)]
     at: Option<Until>,
 
     /// The history to use, if the backup has several; `backup list` shows them
@@ -59,25 +59,8 @@ pub(crate) struct KeyspaceRestoreArgs {
     access: Access,
 }
 
-/// Splits a path `DIR/keyspace-NAME` into the backup `DIR` and the keyspace `NAME`, if no such file exists.
-/// Backups of earlier releases had one such file per keyspace, and this keeps scripts that name those files
-/// working with the current format.
-fn keyspace_in_backup(path: &Path) -> Option<(Target, String)> {
-    let name = path.file_name()?.to_str()?.strip_prefix("keyspace-")?;
-    let directory =
-        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-    (!path.exists() && BackupLocation::is_backup(directory))
-        .then(|| (Target::Directory(directory.to_owned()), name.to_owned()))
-}
-
 /// Restores a keyspace, and prints the result.
-pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) -> anyhow::Result<()> {
-    if let Some(Target::Directory(path)) = &args.from
-        && let Some((backup, name)) = keyspace_in_backup(path)
-    {
-        args.from = Some(backup);
-        args.saved_name.get_or_insert(name);
-    }
+pub(crate) async fn restore_one(args: KeyspaceRestoreArgs, global: &Global) -> anyhow::Result<()> {
     let mode = args.mode.mode(false);
     if mode.bump.is_some_and(|bump| bump.bump_revision > 0 && !bump.mark_compacted) {
         note(

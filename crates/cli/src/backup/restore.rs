@@ -22,7 +22,7 @@ pub(crate) struct RestoreArgs {
     keyspace: Option<String>,
 
     /// The restored keyspace's name [default: the one it had]
-    #[arg(long = "as", alias = "rename", value_name = "NAME", value_parser = keyspace_name, requires = "keyspace")]
+    #[arg(long = "as", value_name = "NAME", value_parser = keyspace_name, requires = "keyspace")]
     rename: Option<String>,
 
     /// Do not restore the operators
@@ -41,7 +41,7 @@ pub(crate) struct RestoreArgs {
     access: Access,
 
     /// Restore to this time, `2026-12-21 14:03:00` (UTC) or `10m ago`, or with --keyspace to a revision [default: the latest]
-    #[arg(long, alias = "to", value_name = "TIME|REVISION", value_parser = restore_point)]
+    #[arg(long, value_name = "TIME|REVISION", value_parser = restore_point)]
     at: Option<Until>,
 
     /// The history to use, if the backup has several; `backup list` shows them

@@ -17,7 +17,7 @@ pub(crate) struct RewindArgs {
     pub(crate) name: String,
 
     /// A revision, or a time: `2026-12-21 14:03:00` (UTC) or `10m ago`; a time needs --backup, or a keyspace that records authors
-    #[arg(long = "at", alias = "to", value_name = "TIME|REVISION", value_parser = target)]
+    #[arg(long = "at", value_name = "TIME|REVISION", value_parser = target)]
     to: (Until, bool),
 
     /// Rewind only the keys with this prefix; can be given several times

@@ -184,7 +184,7 @@ pub(crate) async fn standby(command: StandbyCommand, global: &Global) -> anyhow:
 async fn promotion_check(global: &Global) -> Option<PromotionCheck> {
     let reports = health(global, "").await.ok()?.reports;
     let report = reports.into_iter().find(|report| report.standby.is_some())?;
-    // A store of release 0.2 makes no check. A later one checks again before it fences.
+    // A store reports nothing before its first check, and checks again before it fences.
     Some(report.promotion.unwrap_or_default())
 }
 

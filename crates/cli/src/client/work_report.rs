@@ -69,8 +69,8 @@ async fn report_loop(global: &Global, id: u64, mut updates: watch::Receiver<Work
     let ended = async |updates: &mut watch::Receiver<Work>| while updates.changed().await.is_ok() {};
     while timeout(REPORT_INTERVAL, ended(&mut updates)).await.is_err() {
         let work = updates.borrow().clone();
-        // Remember whether any report was accepted, because only then must the command's end be reported. An
-        // older store lacks the call, and a store may deny it to this caller.
+        // Remember whether any report was accepted, because only then must the command's end be reported. A
+        // store may deny the call to this caller.
         is_known |= report(global, id, Some(work)).await;
     }
     if is_known {

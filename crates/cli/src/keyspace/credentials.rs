@@ -71,7 +71,7 @@ pub(crate) struct CredentialsArgs {
     #[arg(long, value_name = "USER", value_parser = common_name)]
     common_name: Option<String>,
     /// The certificate's lifetime
-    #[arg(long, alias = "expires-in", value_name = "D", default_value = "365d", value_parser = init::lifetime)]
+    #[arg(long, value_name = "D", default_value = "365d", value_parser = init::lifetime)]
     valid_for: Duration,
     /// Print the endpoints as NAME.STORE.DOMAIN, as covered by `pontoon init --domain` [default: the stores' client addresses]
     #[arg(long, value_name = "DOMAIN", value_parser = init::domain)]

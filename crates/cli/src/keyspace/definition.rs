@@ -1,4 +1,4 @@
-//! `pontoon keyspace create`, `set`, `limit`, `close` and `open`, and the two calls behind them.
+//! `pontoon keyspace create` and `set`, and the two calls behind them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,11 +7,10 @@ use clap::Args;
 use pontoon_cluster::{UsageError, keyspace_name};
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{Keyspace, KeyspaceDescription, NewKeyspace, UpdateKeyspaceRequest};
-use serde::Serialize;
 
 use super::access::set_closed;
-use super::setting_flags::{CREATE, SET, SettingFlags, Values};
-use super::{bulk, limits};
+use super::setting_flags::{CREATE, SET, SettingFlags};
+use super::bulk;
 use crate::Global;
 use crate::connect::{Retry, ask_any};
 use crate::group::GroupDescription;
@@ -78,37 +77,6 @@ pub(crate) async fn run_set(args: SetArgs, global: &Global) -> anyhow::Result<bo
     )
     .await
     .map(|updated| updated.keyspace.is_some_and(|it| it.is_log))
-}
-
-/// Runs `keyspace limit`.
-pub(crate) async fn run_limit(name: String, values: &Values, global: &Global) -> anyhow::Result<()> {
-    if values.is_empty() {
-        return Err(UsageError::new(format!(
-            "no limit to change for {name:?}; give one, such as --requests 500/s; `pontoon keyspace set --help` lists \
-             the flags, and `pontoon keyspace describe {name}` shows the current limits"
-        ))
-        .into());
-    }
-    let after = update(values.update(&name), global).await?;
-    limits::print(name, after.limits.unwrap_or_default(), global)
-}
-
-/// Runs `keyspace close` or `keyspace open`.
-pub(crate) async fn run_close(name: String, closed: bool, global: &Global) -> anyhow::Result<()> {
-    #[derive(Serialize)]
-    struct Access {
-        name: String,
-        closed: bool,
-    }
-    set_closed(&name, closed, global).await?;
-    global.output.print(&Access { name, closed }, |access| {
-        let to = if access.closed {
-            "closed to all but operators, its owners and bound certificates"
-        } else {
-            "open to all clients"
-        };
-        format!("keyspace {} is {to}", access.name)
-    })
 }
 
 /// Creates a keyspace, and waits until it accepts writes.

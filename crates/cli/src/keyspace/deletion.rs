@@ -62,7 +62,7 @@ pub(crate) struct UndeleteArgs {
     #[arg(long, value_name = "ID", value_parser = typed_id)]
     id: Option<TypedId>,
     /// Undelete it under this name, for example because the old name is in use
-    #[arg(long = "as", alias = "rename", value_name = "NAME", value_parser = keyspace_name)]
+    #[arg(long = "as", value_name = "NAME", value_parser = keyspace_name)]
     new_name: Option<String>,
     /// Undelete the keyspaces listed in this file (names, CSV or JSON); `-` is standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "id", "new_name"])]

@@ -27,10 +27,6 @@ impl Serialize for Limits {
             map.serialize_entry(name, limit)?;
         }
         map.serialize_entry("class", self.class())?;
-        // Scripts for releases before 0.2.0 read this setting here.
-        if let Some(on) = limits.record_authors {
-            map.serialize_entry("record_authors", &on)?;
-        }
         map.end()
     }
 }
@@ -122,22 +118,4 @@ pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<GetLimitsR
         LimitsClient::new(channel).get_limits(request).await
     })
     .await
-}
-
-/// Prints the result of `keyspace limit`.
-pub(crate) fn print(name: String, limits: KeyspaceLimits, global: &Global) -> anyhow::Result<()> {
-    #[derive(Serialize)]
-    struct Limited {
-        name: String,
-        limits: Limits,
-    }
-    let limited = Limited { name, limits: limits.into() };
-    global.output.print(&limited, |limited| {
-        let mut rows = limited.limits.rows(None);
-        rows.extend(limits.record_authors.map(|on| ("record authors", on.to_string())));
-        if rows.is_empty() {
-            return format!("keyspace {} has no limits of its own", limited.name);
-        }
-        table(&["field", "value"], rows.into_iter().map(|(field, value)| [field.to_owned(), value]))
-    })
 }

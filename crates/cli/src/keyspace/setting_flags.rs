@@ -100,12 +100,10 @@ pub(crate) struct SettingFlags<const ON: u8>(pub(crate) Values);
 pub(crate) const CREATE: u8 = 0;
 /// `set` has all flags, but never changes the access because of the environment or the configuration file.
 pub(crate) const SET: u8 = 1;
-/// `limit` has the limits, and `--record-authors` as a hidden flag.
-pub(crate) const LIMIT: u8 = 2;
 /// `restore`, `clone` and `import` have the limits and `--record-authors`.
-pub(crate) const RESTORE: u8 = 3;
+pub(crate) const RESTORE: u8 = 2;
 /// `log create` and `log set` have the settings of a log.
-pub(crate) const LOG: u8 = 4;
+pub(crate) const LOG: u8 = 3;
 
 const LOG_FLAGS: [&str; 8] =
     ["replicas", "leader-zone", "storage", "requests", "requests-burst", "traffic", "traffic-burst", "class"];
@@ -133,8 +131,7 @@ impl<const ON: u8> SettingFlags<ON> {
                 _ => setting.help,
             })
             .value_parser(move |text: &str| checked(setting, text))
-            .action(if setting.field == ALIASES { ArgAction::Append } else { ArgAction::Set })
-            .hide(ON == LIMIT && !is_limit(setting));
+            .action(if setting.field == ALIASES { ArgAction::Append } else { ArgAction::Set });
         match setting.value_name {
             SWITCH => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
             _ if is_limit(setting) && ON == LOG => flag.help_heading("Limits (`none` removes a limit)"),

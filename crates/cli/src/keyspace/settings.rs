@@ -174,7 +174,7 @@ pub(crate) static SETTINGS: &[Setting] = &[
 
 /// The only setting that has several values.
 pub(crate) const ALIASES: &str = "settings.aliases";
-/// The only setting that the limit flags include, as they did before 0.2.0.
+/// The only setting besides the limits that a restore, a clone or an import can override.
 pub(crate) const RECORD_AUTHORS: &str = "settings.record_authors";
 
 fn switch(text: &str) -> Result<bool, String> {

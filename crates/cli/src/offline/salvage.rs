@@ -51,7 +51,7 @@ pub(crate) struct SalvageArgs {
     to: PathBuf,
 
     /// Export only this keyspace or log; may be repeated [default: all]
-    #[arg(long = "only", alias = "keyspace", value_name = "NAME")]
+    #[arg(long = "only", value_name = "NAME")]
     only: Vec<String>,
 }
 

@@ -96,7 +96,6 @@ impl Step {
         let is_behind = |listener: &CertificateHealth| {
             let ca = CAS[usize::from(listener.listener == "peer")];
             let keys = if self == Self::Switch { &listener.trusted_cas } else { &listener.issuing_cas };
-            // Release 0.2.0 reports no CAs.
             key_digest(&file(dir, ca, new))
                 .is_some_and(|key| !keys.is_empty() && keys.iter().all(|it| *it != key))
         };

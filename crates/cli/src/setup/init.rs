@@ -60,7 +60,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = host, requires = "renew")]
     drop_san: Vec<String>,
     /// The lifetime of the stores' and the admin's certificates [default: as before, or 365d]; the CAs last ten years
-    #[arg(long, alias = "expires-in", value_name = "D", value_parser = lifetime)]
+    #[arg(long, value_name = "D", value_parser = lifetime)]
     valid_for: Option<Duration>,
     /// Set up an encrypted continuous backup to s3://BUCKET/PREFIX (also gs://, az://); without stores, for an existing --out-dir
     #[arg(long, value_name = "URL", value_parser = backup::url)]

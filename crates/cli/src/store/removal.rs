@@ -65,7 +65,7 @@ pub(crate) struct KickArgs {
 #[derive(Args, Debug)]
 pub(crate) struct MovesArgs {
     /// Keep printing the list until all moves have finished
-    #[arg(long = "follow", alias = "watch")]
+    #[arg(long = "follow")]
     watch: bool,
 }
 

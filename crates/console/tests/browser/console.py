@@ -392,7 +392,7 @@ def real_operators_log_in_until_their_token_is_revoked(browser, shots, pontoon):
 def real_secure_cluster_opens_with_one_command_and_explains_itself(browser, shots, pontoon):
     cluster = Cluster(pontoon, 2, secure=True)
     try:
-        cluster.run("keyspace", "limit", "ks-1", "--requests", "1/s")
+        cluster.run("keyspace", "set", "ks-1", "--requests", "1/s")
         files = pathlib.Path(cluster.dir.name) / "tenant"
         cluster.run("keyspace", "credentials", "ks-1", "--out-dir", str(files))
         tls = ssl.create_default_context(cafile=files / "ca.pem")

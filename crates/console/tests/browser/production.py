@@ -66,7 +66,7 @@ class Production:
         self.stores = {}
         for name, port in self.ports.items():
             flags = [f"--zone={ZONES[name]}", f"--listen-console=127.0.0.1:{port + 3}", "--cluster-name=prod-eu"]
-            flags += [f"--backup-to={self.backup}", f"--backup-key={key}"]
+            flags += [f"--backup-to={self.backup}", f"--encryption-key={key}"]
             self.stores[name] = stack.enter_context(Process(self.secure.serve(name, *flags), environment, directory / f"{name}.log"))
         self.secure.until_ready()
 

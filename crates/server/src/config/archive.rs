@@ -38,10 +38,6 @@ pub(crate) struct ArchiveArgs {
     #[arg(long, value_name = "ID")]
     pub(crate) abandon_key: Option<String>,
 
-    /// The former name of --encryption-key. It is a flag of its own, so that its variable and its setting keep working.
-    #[arg(long, value_name = "FILE", hide = true)]
-    pub(crate) backup_key: Option<PathBuf>,
-
     /// Run as a standby: follow the continuous backup that another cluster writes to this URL
     #[arg(long, value_name = "URL")]
     pub(crate) standby_of: Option<BucketUrl>,
@@ -97,14 +93,9 @@ pub(crate) struct Standby {
 }
 
 impl ArchiveArgs {
-    fn key_file(&self) -> Option<PathBuf> {
-        self.backup_key.clone().or_else(|| self.encryption_key.clone())
-    }
-
     fn open(&self, flag: &str, place: &BucketUrl) -> Result<Bucket, UsageError> {
-        let key_flag = if self.backup_key.is_some() { "--backup-key" } else { "--encryption-key" };
-        let key = self.key_file().as_deref().map(Key::load).transpose();
-        let key = key.map_err(|error| UsageError::new(format!("{key_flag}: {error}")))?;
+        let key = self.encryption_key.as_deref().map(Key::load).transpose();
+        let key = key.map_err(|error| UsageError::new(format!("--encryption-key: {error}")))?;
         Bucket::open(place, key, &|name| std::env::var(name).ok())
             .map_err(|error| UsageError::new(format!("{flag}: {error}")))
     }
@@ -118,7 +109,7 @@ pub(crate) fn standby(args: &ArchiveArgs) -> Result<Option<Standby>, UsageError>
     let Some(place) = &args.standby_of else { return Ok(None) };
     Ok(Some(Standby {
         bucket: args.open("--standby-of", place)?,
-        key_file: args.key_file(),
+        key_file: args.encryption_key.clone(),
         history: args.standby_history.clone(),
     }))
 }
@@ -128,15 +119,10 @@ pub(crate) fn standby(args: &ArchiveArgs) -> Result<Option<Standby>, UsageError>
 /// # Errors
 /// There are no credentials, or the key cannot be used.
 pub(crate) fn archive(args: &ArchiveArgs) -> Result<Option<Archive>, UsageError> {
-    let Some(place) = &args.backup_to else {
-        return match (&args.backup_key, &args.standby_of) {
-            (Some(_), None) => Err(UsageError::new("--backup-key needs --backup-to")),
-            _ => Ok(None),
-        };
-    };
+    let Some(place) = &args.backup_to else { return Ok(None) };
     Ok(Some(Archive {
         bucket: args.open("--backup-to", place)?,
-        key_file: args.key_file(),
+        key_file: args.encryption_key.clone(),
         keys: KeyPolicy { allows_unencrypted: args.unencrypted, abandoned: args.abandon_key.clone() },
         keep: args.backup_keep,
         interval: args.backup_interval,

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
-use clap::{ArgAction, Args};
+use clap::Args;
 use pontoon_cli::units;
 use pontoon_node::meta::check_zone;
 
@@ -21,16 +20,6 @@ pub(crate) struct PlacementArgs {
     /// empty volume from replacing its predecessor. Use the same value on all stores
     #[arg(long, value_name = "D|off", default_value = "5m", value_parser = duration_or_off)]
     pub(crate) rebuild_after: DurationOrOff,
-
-    /// Has no effect; configurations of 0.2 may set it
-    #[arg(
-        id = "leaders_follow_clients",
-        long = "leaders-follow-clients",
-        value_name = "on|off",
-        hide = true
-    )]
-    #[arg(action = ArgAction::Set, value_parser = BoolishValueParser::new())]
-    _leaders_follow_clients: Option<bool>,
 
     /// Finalize an upgrade once all stores have run this release for this long, and at once in a new cluster. It cannot be rolled
     /// back afterwards. `off` waits for `pontoon upgrade finalize`. Use the same value on all stores

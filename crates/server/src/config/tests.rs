@@ -36,13 +36,6 @@ fn defaults() {
 }
 
 #[test]
-fn a_flag_of_a_removed_mechanism_is_accepted() {
-    for value in ["on", "off"] {
-        assert!(config(&format!("--leaders-follow-clients {value}")).is_ok());
-    }
-}
-
-#[test]
 fn quota_and_retention_flags_are_parsed() {
     let default = config("").expect("valid");
     let limits = Limits { watchers_max: default.memory.watchers, ..Limits::default() };

@@ -59,7 +59,7 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
     let mut cluster = stage.cluster(3, &["--backup-to", &url]);
     cluster.restart_all();
     stage.done(&cluster, &["keyspace", "create", "tenant"]);
-    stage.done(&cluster, &["keyspace", "limit", "tenant", "--watches", "77"]);
+    stage.done(&cluster, &["keyspace", "set", "tenant", "--watches", "77"]);
     stage.done(&cluster, &["log", "create", "orders"]);
     let mut leases = LeaseClient::new(cluster.channel(0).await);
     for id in [5, 6] {
@@ -134,7 +134,7 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
     // Any revision can be restored alongside the existing keyspaces.
     let at = middle.0.to_string();
     let args =
-        ["restore", &url, "--history", &first, "--keyspace", "tenant", "--rename", "then", "--at", &at];
+        ["restore", &url, "--history", &first, "--keyspace", "tenant", "--as", "then", "--at", &at];
     stage.done(&new, &args);
     assert_eq!(hash(&new, "then", 0).await, middle.1);
     let (code, _, error) =

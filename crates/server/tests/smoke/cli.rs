@@ -142,8 +142,12 @@ fn invalid_settings_are_refused_before_a_store_is_contacted() {
         ("change-election-timer default 2", "with a unit"),
         ("set-backlog-threshold 49 1MiB", "'49'"),
         ("set-backlog-threshold x 1MiB", "'x'"),
-        ("keyspace limit a --traffic ten/s", "--traffic"),
-        ("keyspace limit a", "--requests 500/s"),
+        ("keyspace set a --traffic ten/s", "--traffic"),
+        ("keyspace set a", "nothing to set"),
+        ("keyspace limit a --watches 5", "use `keyspace set NAME`"),
+        ("keyspace close a", "use `keyspace set NAME --closed`"),
+        ("keyspace rewind a --to 5", "--to was removed; use --at"),
+        ("serve --backup-key=k", "--backup-key was removed; use --encryption-key"),
     ] {
         refused(&line.split(' ').collect::<Vec<_>>(), &[("PONTOON_ENDPOINTS", &closed)], 2, &[part]);
     }

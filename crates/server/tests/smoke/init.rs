@@ -45,7 +45,7 @@ async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
 
     // Renewed certificates belong to the same CAs, and a restart does not repeat the initial setup, such as
     // making `default` private.
-    admin.run(&["keyspace", "open", "default"]);
+    admin.run(&["keyspace", "set", "default", "--closed=false"]);
     let read = |file: &str| std::fs::read(dir.join(file)).expect("written");
     let before = (read("ca/ca.pem"), read("admin/admin.pem"));
     assert_eq!(init(&["--renew"]), Some(0));

@@ -121,7 +121,7 @@ async fn limit(context: &Context, tenant: &Tenant, limits: Limits) -> anyhow::Re
     let (cli, name) = (&context.cli, &tenant.name);
     lock(&tenant.limits).push(limits);
     retry(async || {
-        cli.try_change("UpdateKeyspace", name, &format!("keyspace limit {name} {}", limits.flags())).await
+        cli.try_change("UpdateKeyspace", name, &format!("keyspace set {name} {}", limits.flags())).await
     })
     .await?;
     retry(async || {

@@ -133,7 +133,7 @@ async fn restore(
     let (cli, name) = (&context.cli, &tenant.name);
     let source = at.map_or_else(|| source.to_owned(), |revision| format!("{source} --at {revision}"));
     let copy = &format!("{COPY}{}", COPIES.fetch_add(1, Ordering::Relaxed));
-    let done = cli.run_until_success(&format!("restore {source} --keyspace {name} --rename {copy}")).await?;
+    let done = cli.run_until_success(&format!("restore {source} --keyspace {name} --as {copy}")).await?;
     let revision = if cli.restore_reports_revisions() { done["groups"][0]["revision"].as_i64() } else { at };
     let revision = revision.context("`restore` reported no revision")?;
 

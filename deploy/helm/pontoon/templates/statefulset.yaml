@@ -8,7 +8,7 @@
 {{- fail "the probes, the Service and the network policy expect the metrics at 0.0.0.0:2381; remove that setting from extraArgs or extraEnv" }}
 {{- end }}
 {{- end }}
-{{- $hasKey := or .Values.backup.keySecret (include "pontoon.hasExtra" (dict "root" . "flag" "encryption-key|backup-key|unencrypted")) }}
+{{- $hasKey := or .Values.backup.keySecret (include "pontoon.hasExtra" (dict "root" . "flag" "encryption-key|unencrypted")) }}
 {{- if and .Values.backup.url (not $hasKey) (not .Values.backup.unencrypted) }}
 {{- fail "backup.url needs a key, because the backup holds all data; set backup.keySecret, or backup.unencrypted=true to upload plaintext" }}
 {{- end }}

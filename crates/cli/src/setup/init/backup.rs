@@ -13,8 +13,8 @@ use crate::setup::{config_file, existing};
 /// The name of the file with the encryption key.
 pub(super) const KEY: &str = "backup.key";
 /// The settings that a new store takes from the others.
-const SHARED_SETTINGS: [&str; 6] =
-    ["backup_to", "backup_keep", "backup_interval", "encryption_key", "backup_key", "unencrypted"];
+const SHARED_SETTINGS: [&str; 5] =
+    ["backup_to", "backup_keep", "backup_interval", "encryption_key", "unencrypted"];
 
 /// Validates a bucket's URL. The text is kept, because `BucketUrl` is displayed without its options.
 pub(super) fn url(text: &str) -> Result<String, String> {
@@ -41,6 +41,7 @@ impl Setup<'_> {
         if !key.exists() {
             // Releases before 0.5 gave each store a copy.
             let mut copies = all.iter().map(|store| Self::store_dir(self.dir, &store.name).join(KEY));
+            // A file that still has the removed `backup_key` must not get a second key.
             let has_chosen = ["encryption_key", "backup_key"].into_iter().any(|name| earlier(name).is_some())
                 || earlier("unencrypted") == Some(true.into());
             if let Some(copy) = copies.find(|copy| copy.exists()) {

@@ -97,7 +97,7 @@ impl Scene {
 
     /// Restores `tenant` under a new name, and returns the revision of the copy.
     fn restore_as(&self, name: &str, flags: &[&str]) -> Option<i64> {
-        self.cli.done(&[&["restore", &self.url, "--keyspace", "tenant", "--rename", name], flags].concat());
+        self.cli.done(&[&["restore", &self.url, "--keyspace", "tenant", "--as", name], flags].concat());
         self.cli.done(&["keyspace", "describe", name])["revision"].as_i64()
     }
 
@@ -242,7 +242,7 @@ async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares
     scene.cli.done(&["keyspace", "delete", "tenant", "--id", &id, "--grace", "1s"]);
     scene.until_pruned("new value").await;
     scene.until_verified().await;
-    let restored = scene.cli.done(&["restore", &scene.url, "--keyspace=idle", "--rename=copy"]);
+    let restored = scene.cli.done(&["restore", &scene.url, "--keyspace=idle", "--as=copy"]);
     assert_eq!(restored["groups"][0]["revision"], idle);
     assert!(!scene.cluster.log(0).contains("objects of the backup are missing"));
 }
@@ -256,7 +256,7 @@ async fn a_rewind_refuses_a_time_after_the_last_upload() {
     let then = now();
     scene.next_tick().await;
     let revision = scene.write("tenant", "bad").await;
-    let rewind = ["keyspace", "rewind", "tenant", "--backup", &scene.url, "--to", &then];
+    let rewind = ["keyspace", "rewind", "tenant", "--backup", &scene.url, "--at", &then];
     scene.cli.refused(&rewind, "may lack writes");
     assert_eq!(scene.cli.done(&["keyspace", "describe", "tenant"])["revision"], revision);
     scene.proxy.set(Fault::None);

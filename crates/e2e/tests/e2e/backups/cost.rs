@@ -92,7 +92,7 @@ async fn requests_follow_time_and_not_the_number_of_keyspaces() {
     eprintln!("{requests:?} at the restart");
     assert!(requests.lists <= 12 && requests.puts <= 6, "{requests:?}");
     assert_eq!(metric(&cluster, 0, "pontoon_groups_dormant"), Some(count as f64 - 1.0));
-    let restored = cli.done(&["restore", &stage.server.url("b"), "--keyspace=t0", "--rename=copy"]);
+    let restored = cli.done(&["restore", &stage.server.url("b"), "--keyspace=t0", "--as=copy"]);
     assert_eq!(restored["groups"][0]["revision"], 7);
 }
 

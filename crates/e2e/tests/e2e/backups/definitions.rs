@@ -30,7 +30,7 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     }
     put(&cluster, &admin, "closed", "secret").await;
     put(&cluster, &admin, "slow", &"x".repeat(1 << 20)).await;
-    admin.done(&["keyspace", "limit", "slow", "--traffic=16KiB/s", "--requests=1/s", "--connections=1"]);
+    admin.done(&["keyspace", "set", "slow", "--traffic=16KiB/s", "--requests=1/s", "--connections=1"]);
     guard(&cluster, "users-only").await;
     let owner = admin.add_operator(&cluster, "tess", &["--role=owner", "--owns=closed"]);
     let dir = cluster.beside("backup");
@@ -55,7 +55,7 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     let (new_admin, new_owner) =
         (stranger.clone().with_token(&admin.token), stranger.clone().with_token(&owner.token));
     new_admin.done(&["restore", text(&dir)]);
-    new_admin.done(&["restore", text(&dir), "--keyspace=closed", "--rename=renamed"]);
+    new_admin.done(&["restore", text(&dir), "--keyspace=closed", "--as=renamed"]);
     new_admin.done(&["keyspace", "restore", "from-file", "--from", text(&file)]);
     new_admin.done(&["keyspace", "clone", "from-file", "copy"]);
     assert_eq!(get(&other, &new_admin, "copy").await, Ok(1));
@@ -134,9 +134,9 @@ async fn a_restore_is_repeatable_and_detects_another_keyspace_of_the_same_name()
     cli.done(&["keyspace", "create", "namesake"]);
     put(&cluster, &cli, "namesake", "other").await;
     shipped(&stage, &cluster, ("keyspace", "namesake"), 2).await;
-    cli.refused(&["restore", &url, "--keyspace=tenant", "--rename=namesake"], "exists already");
+    cli.refused(&["restore", &url, "--keyspace=tenant", "--as=namesake"], "exists already");
     // The restored keyspace keeps its target of three replicas, although this cluster has only one store.
-    cli.done(&["restore", &url, "--keyspace=tenant", "--rename=copy"]);
+    cli.done(&["restore", &url, "--keyspace=tenant", "--as=copy"]);
     assert_eq!(cli.definition("copy")[1], 3);
     drop(cluster);
 

@@ -226,8 +226,8 @@ async fn random_histories_restore_whatever_the_bucket_does() {
         let (name, watches) =
             (NAMES[random.below(NAMES.len())], format!("--watches={}", 10 + random.below(90)));
         match random.below(3) {
-            0 => until_done(&cli, &["keyspace", "limit", name, &watches]).await,
-            1 => until_done(&cli, &["keyspace", ["close", "open"][random.below(2)], name]).await,
+            0 => until_done(&cli, &["keyspace", "set", name, &watches]).await,
+            1 => until_done(&cli, &["keyspace", "set", name, ["--closed", "--closed=false"][random.below(2)]]).await,
             _ => {}
         }
         if matches!(fault, Fault::None | Fault::LostResponse) {
@@ -292,7 +292,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     cli.done(&["restore", &url, "--keyspace=doomed", "--at", &before_deletion]);
     assert_eq!(read(&other, &cli, "doomed").await.1, doomed.keys);
     let last = doomed.revision().to_string();
-    cli.done(&["restore", &url, "--keyspace=doomed", "--rename=by-revision", "--at", &last]);
+    cli.done(&["restore", &url, "--keyspace=doomed", "--as=by-revision", "--at", &last]);
     assert_eq!(read(&other, &cli, "by-revision").await.1, doomed.keys);
     let owner = cli.clone().with_token(&owner.token);
     for name in NAMES {
@@ -310,7 +310,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
         for (kind, (at, expected)) in wanted.into_iter().enumerate() {
             let copy = format!("copy-{round}-{kind}");
             let restored =
-                cli.done(&["restore", &url, "--keyspace", NAMES[n], "--rename", &copy, "--at", &at]);
+                cli.done(&["restore", &url, "--keyspace", NAMES[n], "--as", &copy, "--at", &at]);
             let (revision, keys) = read(&other, &cli, &copy).await;
             assert!(
                 expected.contains(&revision) && restored["groups"][0]["revision"] == revision,

@@ -38,7 +38,7 @@ async fn every_command_reads_a_one_off_backup() {
 
     cluster.put(0, "k", "v3").await;
     cluster.kv(0).await.compact(CompactionRequest { revision: 5, physical: true }).await.expect("compacts");
-    cli.done(&["restore", from, key, "--keyspace=default", "--rename=by-time", "--at", time]);
+    cli.done(&["restore", from, key, "--keyspace=default", "--as=by-time", "--at", time]);
     assert_eq!(value(&cluster, &cli, "by-time").await, "v2");
     let lease = cli.request(LeaseTimeToLiveRequest { id: 7, keys: true }, "by-time");
     let lease = leases.lease_time_to_live(lease).await.expect("responds").into_inner();
@@ -50,7 +50,7 @@ async fn every_command_reads_a_one_off_backup() {
         cli.done(&[&restore[..], &["--saved-name=default", "--at=2", "--bump-revision=100"]].concat());
     assert_eq!((&restored["revision"], &*value(&cluster, &cli, "by-revision").await), (&102.into(), "v1"));
 
-    let rewind = ["keyspace", "rewind", "default", "--backup", from, key, "--to"];
+    let rewind = ["keyspace", "rewind", "default", "--backup", from, key, "--at"];
     cli.refused(&[&rewind[..], &["5"]].concat(), "up to revision 4");
     cli.refused(&[&rewind[..], &["1h ago"]].concat(), "does not reach back");
     cli.refused(&[&rewind[..], &[&now()]].concat(), "may lack writes");
@@ -78,7 +78,7 @@ async fn single_keyspaces_come_from_the_backups_of_earlier_releases() {
     // The keyspace named `default` has the same name and group id in every cluster. A rewind must still
     // reject another cluster's backup of it.
     let other = golden.join("continuous");
-    cli.refused(&["keyspace", "rewind", "default", "--to=1", "--backup", text(&other)], "a different one");
+    cli.refused(&["keyspace", "rewind", "default", "--at=1", "--backup", text(&other)], "a different one");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,15 +94,15 @@ async fn author_records_give_the_revision_of_a_time() {
         times.push(now());
         pause().await;
     }
-    assert_eq!(cli.done(&["keyspace", "rewind", "shop", "--to", &times[1]])["to_revision"], 3);
+    assert_eq!(cli.done(&["keyspace", "rewind", "shop", "--at", &times[1]])["to_revision"], 3);
     assert_eq!(value(&cluster, &cli, "shop").await, "v2");
     let compact = cli.request(CompactionRequest { revision: 5, physical: true }, "shop");
     cluster.kv(0).await.compact(compact).await.expect("compacts");
-    cli.refused(&["keyspace", "rewind", "shop", "--to", &times[0]], "--backup");
+    cli.refused(&["keyspace", "rewind", "shop", "--at", &times[0]], "--backup");
 
     // A rewind works on a keyspace that is limited to one connection.
     cli.done(&["keyspace", "create", "narrow", "--connections=1"]);
-    cli.done(&["keyspace", "rewind", "narrow", "--to=1"]);
+    cli.done(&["keyspace", "rewind", "narrow", "--at=1"]);
 }
 
 /// The admin of a cluster from `pontoon init` has a certificate and no token, so a restore must not require a saved token.
@@ -137,7 +137,7 @@ async fn restored_author_records_keep_earlier_releases_out() {
     }
     // Turn the recording of authors off before the backup. The restore must then detect the authors from the
     // key versions alone, not from the keyspace's settings.
-    cli.done(&["keyspace", "limit", "with", "--record-authors=false"]);
+    cli.done(&["keyspace", "set", "with", "--record-authors=false"]);
     let dir = source.beside("backup");
     cli.done(&["backup", text(&dir)]);
     for name in ["with", "without"] {

@@ -45,7 +45,7 @@ async fn a_rewind_brings_keys_back_as_new_revisions() {
     cluster.kv(0).await.put(lock).await.expect("writes");
     let (before, damaged) = (revision(&cluster).await, pairs(&cluster, "a/").await);
 
-    let rewind = ["keyspace", "rewind", "default", "--prefix=a/", "--to", &then];
+    let rewind = ["keyspace", "rewind", "default", "--prefix=a/", "--at", &then];
     let planned = cli.done(&[&rewind[..], &["--dry-run"]].concat());
     assert_eq!(planned["put"].as_array().map(Vec::len), Some(299));
     assert_eq!((&planned["deleted"], &planned["leased"]), (&json!(["a/new"]), &json!(["a/lock"])));
@@ -64,9 +64,9 @@ async fn a_rewind_brings_keys_back_as_new_revisions() {
     assert_eq!(pairs(&cluster, "a/").await, [expected, vec![("a/lock".into(), "".into())]].concat());
     assert_eq!(pairs(&cluster, "b").await.len(), 1);
 
-    cli.done(&["keyspace", "rewind", "default", "--to", &before.to_string()]);
+    cli.done(&["keyspace", "rewind", "default", "--at", &before.to_string()]);
     assert_eq!(pairs(&cluster, "a/").await, damaged);
-    cli.refused(&["keyspace", "rewind", "default", "--to", "5m ago"], "--backup");
+    cli.refused(&["keyspace", "rewind", "default", "--at", "5m ago"], "--backup");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,9 +85,9 @@ async fn a_compacted_state_comes_from_the_backup() {
     delete_prefix_a(&cluster).await;
     cluster.put(0, "b", "later").await;
     cluster.kv(0).await.compact(CompactionRequest { revision: 7, physical: true }).await.expect("compacts");
-    cli.refused(&["keyspace", "rewind", "default", "--to=5"], "--backup");
+    cli.refused(&["keyspace", "rewind", "default", "--at=5"], "--backup");
     let rewound =
-        cli.done(&["keyspace", "rewind", "default", "--prefix=a/", "--to", &then, "--backup", &url]);
+        cli.done(&["keyspace", "rewind", "default", "--prefix=a/", "--at", &then, "--backup", &url]);
     assert_eq!(rewound["to_revision"], 5);
     assert_eq!(
         (pairs(&cluster, "a/").await, &pairs(&cluster, "b").await[0].1[..]),
@@ -109,7 +109,7 @@ async fn a_namespace_comes_back_in_one_revision_despite_the_tenants_limits() {
     let then = revision(&cluster).await;
     let all = DeleteRangeRequest { key: "/".into(), range_end: "0".into(), ..DeleteRangeRequest::default() };
     cluster.kv(0).await.delete_range(all).await.expect("deletes");
-    cli.done(&["keyspace", "limit", "default", "--requests=1/s", "--traffic=16KiB/s", "--list=16KiB"]);
+    cli.done(&["keyspace", "set", "default", "--requests=1/s", "--traffic=16KiB/s", "--list=16KiB"]);
 
     let rewind = ["keyspace", "rewind", "default", "--kubernetes-namespace=shop", "--at"];
     cli.refused(&[&rewind[..], &["2999-01-01T00:00:00+02:00"]].concat(), "is in the future");
@@ -122,7 +122,7 @@ async fn a_namespace_comes_back_in_one_revision_despite_the_tenants_limits() {
 async fn a_rewind_undoes_a_runaway_writer_that_has_filled_the_quota() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
     let cli = cluster.cli(0);
-    cli.done(&["keyspace", "limit", "default", "--storage=2MiB"]);
+    cli.done(&["keyspace", "set", "default", "--storage=2MiB"]);
     cluster.put(0, "a/kept", &"k".repeat(100_000)).await;
     let (then, expected) = (revision(&cluster).await.to_string(), pairs(&cluster, "a/").await);
     cluster.put(0, "a/kept", "overwritten").await;
@@ -142,7 +142,7 @@ async fn a_rewind_undoes_a_runaway_writer_that_has_filled_the_quota() {
     };
     assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
 
-    let rewound = cli.done(&["keyspace", "rewind", "default", "--to", &then]);
+    let rewound = cli.done(&["keyspace", "rewind", "default", "--at", &then]);
     assert_eq!(
         (&rewound["put"], rewound["deleted"].as_array().map(Vec::len)),
         (&json!(["a/kept"]), Some(written))

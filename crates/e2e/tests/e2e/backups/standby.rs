@@ -77,7 +77,7 @@ async fn a_switchover_under_load_loses_no_write_and_no_event() {
     LeaseClient::new(primary.channel(0).await).lease_grant(lease).await.expect("a lease");
     let lock = addressed(PutRequest { key: "lock".into(), lease: 7, ..PutRequest::default() }, "b");
     primary.kv(0).await.put(lock).await.expect("writes");
-    old.done(&["keyspace", "limit", "b", "--watches=77"]);
+    old.done(&["keyspace", "set", "b", "--watches=77"]);
     old.done(&["log", "create", "orders"]);
     old.done(&["log", "append", "orders", "one"]);
     let expected = hash(&primary, "b", 0).await;

@@ -94,7 +94,7 @@ impl Scene {
                 "limits": {
                     "storage_bytes": 8 << 20, "requests_per_second": 500, "requests_burst": 600, "bytes_per_second": 1 << 20,
                     "bytes_burst": 2 << 20, "list_bytes": 64 << 10, "watches": 7, "leases": 8, "connections": 9,
-                    "class": "gold", "record_authors": true,
+                    "class": "gold",
                 },
             });
             for (field, value) in expected.as_object().expect("an object") {

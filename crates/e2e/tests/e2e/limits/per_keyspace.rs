@@ -114,7 +114,7 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is(cluster: &Cluster) {
     .await;
 
     // At one request per second, some of these concurrent requests are rejected, however slow the machine is.
-    json(cluster, &["keyspace", "limit", "a", "--requests", "1/s", "--requests-burst", "2"]);
+    json(cluster, &["keyspace", "set", "a", "--requests", "1/s", "--requests-burst", "2"]);
     heard(cluster, 0, r#"of="requests_per_second"} 1"#).await;
     let flood = |keyspace: &'static str| {
         let asked: Vec<_> = (0..200)
@@ -140,12 +140,12 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is(cluster: &Cluster) {
     let described = json(cluster, &["keyspace", "describe", "a"]);
     assert!(described["use"]["refused"].as_u64() >= Some(refusals.len() as u64), "{described}");
 
-    let answer = json(cluster, &["keyspace", "limit", "a", "--requests", "none", "--storage", "2MiB"]);
+    let answer = json(cluster, &["keyspace", "set", "a", "--requests", "none", "--storage", "2MiB"]);
     let limits = json!({
         "storage_bytes": 2 << 20, "requests_per_second": null, "requests_burst": null, "bytes_per_second": null,
         "bytes_burst": null, "list_bytes": 64 << 10, "watches": 1, "leases": 1, "connections": null, "class": "standard",
     });
-    assert_eq!(answer, json!({ "name": "a", "limits": limits }));
+    assert_eq!((&answer["name"], &answer["limits"]), (&json!("a"), &limits));
     heard(cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="storage_bytes"} 2097152"#).await;
     let status =
         MaintenanceClient::new(cluster.channel(0).await).status(addressed(StatusRequest {}, "a")).await;
@@ -182,7 +182,7 @@ async fn connections_and_traffic_have_limits(mut cluster: Cluster) {
     })
     .await;
 
-    json(&cluster, &["keyspace", "limit", "b", "--connections", "none", "--traffic", "1KiB/s"]);
+    json(&cluster, &["keyspace", "set", "b", "--connections", "none", "--traffic", "1KiB/s"]);
     cluster.kill(0);
     cluster.restart(0);
     cluster.leader(&[0, 1, 2]).await;
@@ -200,7 +200,7 @@ async fn the_limits_hold_on_the_fast_path() {
     let cluster = Cluster::start(1, &[]);
     let (name, tenant) = (cluster.keyspace(), cluster.tenant(0));
     let limit = async |flags: &[&str], metric: &str| {
-        json(&cluster, &[&["keyspace", "limit", name], flags].concat());
+        json(&cluster, &[&["keyspace", "set", name], flags].concat());
         heard(&cluster, 0, metric).await;
     };
     let get = |key: &'static str| RangeRequest { key: key.into(), ..RangeRequest::default() };

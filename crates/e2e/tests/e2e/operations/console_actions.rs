@@ -185,7 +185,7 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     let owner = operator(&cluster, "tess", &["--role=owner", "--owns=shop"]);
     let olga = operator(&cluster, "olga", &["--role=operator"]);
     let admin = operator(&cluster, "ann", &["--role=admin"]);
-    pontoon(&cluster, &admin, &["keyspace", "close", "shop"]);
+    pontoon(&cluster, &admin, &["keyspace", "set", "shop", "--closed"]);
     let shop = |words: &[&str]| pontoon(&cluster, &admin, &[words, &["--keyspace=shop"]].concat());
     let id_of =
         |name: &str| expect(200, ask(port, &format!("keyspace?keyspace={name}"), &admin))["id"].clone();
@@ -269,7 +269,7 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     // Test the memory limit that the console puts on a rewind. Call the rewind directly, with a limit that is
     // small enough for a test to reach.
     let session = Session::new(cluster.channel(0).await);
-    pontoon(&cluster, &admin, &["keyspace", "open", "shop"]);
+    pontoon(&cluster, &admin, &["keyspace", "set", "shop", "--closed=false"]);
     let options = RewindOptions {
         to: Until::Revision(7),
         dry_run: true,
@@ -315,7 +315,7 @@ async fn a_user_of_a_closed_keyspace_can_log_in() {
     auth.user_grant_role(addressed(grant, "shop")).await.expect("a role");
     auth.auth_enable(addressed(AuthEnableRequest {}, "shop")).await.expect("enabled");
     let admin = operator(&cluster, "ann", &["--role=admin"]);
-    pontoon(&cluster, &admin, &["keyspace", "close", "shop"]);
+    pontoon(&cluster, &admin, &["keyspace", "set", "shop", "--closed"]);
 
     let login = expect(
         200,

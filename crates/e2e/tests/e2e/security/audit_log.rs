@@ -74,7 +74,7 @@ async fn no_role_deletes_throttles_or_overwrites_the_audit_log(cluster: &Cluster
     let described: serde_json::Value = serde_json::from_str(&described).expect("JSON");
     let id = u64::from_str_radix(described["id"].as_str().expect("an id"), 16).expect("hex");
     for cli in [&operator, admin] {
-        assert!(cli.fail(&["keyspace", "limit", AUDIT, "--storage=2MiB"]).contains("is the audit log"));
+        assert!(cli.fail(&["keyspace", "set", AUDIT, "--storage=2MiB"]).contains("is the audit log"));
         let delete = cli.request(DeleteKeyspaceRequest { name: AUDIT.into(), id }, "");
         let refused = AdminClient::new(channel.clone()).delete_keyspace(delete).await.expect_err("protected");
         assert!(refused.message().contains("is the audit log"), "{refused}");

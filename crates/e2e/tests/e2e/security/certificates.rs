@@ -211,12 +211,12 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
     );
     scene.admin.run(&["backup", text(&backup)]);
 
-    // Restore into a cluster with different CAs in two ways: from the whole backup directory, and from the
-    // keyspace's file into an existing keyspace.
-    let (other, file) = (Scene::start(1, &[]), backup.join("keyspace-tenant"));
+    // Restore into a cluster with different CAs in two ways: from the whole backup directory, and into an
+    // existing keyspace.
+    let other = Scene::start(1, &[]);
     other.admin.run(&["restore", text(&backup), "--keyspace=tenant"]);
     other.admin.run(&["keyspace", "create", "prepared"]);
-    other.admin.run(&["keyspace", "restore", "prepared", "--from", text(&file), "--with-credentials"]);
+    other.admin.run(&["keyspace", "restore", "prepared", "--from", text(&backup), "--saved-name=tenant", "--with-credentials"]);
     for name in ["tenant", "prepared"] {
         assert_eq!(other.listed(name), listed, "{name}");
         other.accepted(0, &user, name).await;
@@ -329,7 +329,7 @@ async fn an_expiring_certificate_is_reported_until_it_is_revoked() {
     assert!(metric("keyspace-certificate").is_some_and(|left| left > 364.0 * 86_400.0));
     assert!(metric("client-ca").is_some() && metric("peer-ca").is_some() && metric("admin-token").is_none());
 
-    let next = scene.admin.login(&["operator", "token", "new", "ann", "--expires-in=1d"]);
+    let next = scene.admin.login(&["operator", "token", "new", "ann", "--valid-for=1d"]);
     next.run(&["operator", "token", "revoke", &scene.admin.token[4..20]]);
     assert!(metric("admin-token").is_some_and(|left| left <= 86_400.0));
 }

@@ -124,7 +124,7 @@ async fn etcd_users_are_recorded_and_see_only_what_their_roles_may_read() {
         Cluster::start_open(Open::OwnSecurity, 1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
     let (cli, channel) = (Cli::at(&cluster.endpoint(0)), cluster.channel(0).await);
     let switch = async |on: bool| {
-        cli.run(&["keyspace", "limit", "default", &format!("--record-authors={on}")]);
+        cli.run(&["keyspace", "set", "default", &format!("--record-authors={on}")]);
         retry("the switch", || async {
             let (_, found) = ask(port, "history?keyspace=default&key=aw==", "");
             if found["records_authors"] == on { Ok(()) } else { Err(found.to_string()) }

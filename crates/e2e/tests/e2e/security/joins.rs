@@ -77,14 +77,14 @@ async fn a_join_token_lets_one_store_in() {
     let mut cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     let bob = admin.login(&["operator", "add", "bob", "--role=admin"]);
-    let expired = admin.login(&["store", "token", "--expires-in=2s"]);
+    let expired = admin.login(&["store", "token", "--valid-for=2s"]);
     let expiry = tokio::time::sleep(std::time::Duration::from_secs(2));
     let (revoked, of_removed) = (admin.login(&["store", "token"]), bob.login(&["store", "token"]));
     admin.run(&["operator", "token", "revoke", &revoked.token[4..20]]);
     admin.run(&["operator", "remove", "bob"]);
     let of_demoted = admin.login(&["operator", "add", "eve", "--role=admin"]).login(&["store", "token"]);
     admin.run(&["operator", "add", "eve", "--role=viewer", "--replace"]);
-    assert!(admin.fail(&["store", "token", "--expires-in=2d"]).contains("at most 24h"));
+    assert!(admin.fail(&["store", "token", "--valid-for=2d"]).contains("at most 24h"));
 
     let file = cluster.beside("join.token");
     admin.run(&["store", "token", &format!("--save-token={}", file.display())]);

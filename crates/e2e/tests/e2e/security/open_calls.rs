@@ -192,9 +192,9 @@ async fn a_late_message_is_not_executed_once_its_name_leads_elsewhere() {
     }
     admin.run(&["keyspace", "create", "--replicas=1", "reused"]);
     admin.run(&["keyspace", "set", "reused", "--closed=false"]);
-    admin.run(&["keyspace", "close", "closed"]);
+    admin.run(&["keyspace", "set", "closed", "--closed"]);
     admin.run(&["keyspace", "undelete", "renamed", "--as=moved"]);
-    admin.run(&["keyspace", "close", "moved"]);
+    admin.run(&["keyspace", "set", "moved", "--closed"]);
     admin.run(&["keyspace", "set", "unaliased", "--remove-alias=etcd.unaliased.example"]);
     for (at, call) in calls.into_iter().enumerate() {
         assert_ne!(call.complete().await.1, Code::Ok, "call {at}");

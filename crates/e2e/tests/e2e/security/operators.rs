@@ -106,7 +106,7 @@ async fn every_caller_must_log_in_once_an_admin_exists() {
     refused(&run(0, &viewer, &["status"]), "was revoked");
     refused(&run(0, &admin, &["operator", "token", "revoke", &id(&admin)]), "nobody could log in");
     refused(&run(0, &admin, &["operator", "remove", "ann@example.com"]), "nobody could log in");
-    let brief = token(&run(0, &admin, &["operator", "token", "new", "eve", "--expires-in", "1s"]));
+    let brief = token(&run(0, &admin, &["operator", "token", "new", "eve", "--valid-for", "1s"]));
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
     refused(&run(0, &brief, &["status"]), "has expired");
 

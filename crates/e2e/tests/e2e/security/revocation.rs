@@ -182,7 +182,7 @@ async fn a_message_sent_after_its_credential_ended_is_refused() {
     admin.run(&["operator", "remove", "bob"]);
     admin.run(&["operator", "token", "revoke", &owner.token[4..20]]);
     admin.run(&["operator", "add", "otto", "--replace", "--role=owner", "--owns=tenant-b"]);
-    admin.run(&["keyspace", "close", "tenant-b"]);
+    admin.run(&["keyspace", "set", "tenant-b", "--closed"]);
     catch_up(&cluster, &admin, 1);
     assert_all_refused(calls).await;
     assert_eq!(kept.complete().await.1, Code::Ok, "a caller that keeps its rights");
@@ -233,7 +233,7 @@ async fn streams_end_on_revocation_removal_and_expiry() {
     anonymous.run(&["keyspace", "create", "tenant-a"]);
     let before_any_operator = watch(channel.clone(), &anonymous, "tenant-a").await;
     let admin = anonymous.add_admin();
-    admin.run(&["keyspace", "close", "tenant-a"]);
+    admin.run(&["keyspace", "set", "tenant-a", "--closed"]);
     let owner = |name: &str| admin.login(&["operator", "add", name, "--role=owner", "--owns=tenant-a"]);
     let (revoked, removed) = (owner("rita"), owner("remy"));
     // These watch requests name no keyspace, so each goes to the keyspace that its logged-in user owns.
@@ -271,7 +271,7 @@ async fn streams_end_on_revocation_removal_and_expiry() {
     let mut kept = kept;
     assert_eq!(kept.message().await.expect("it goes on").expect("an event").events.len(), 1);
 
-    let expiring = admin.login(&["operator", "token", "new", "rita", "--expires-in=15s"]);
+    let expiring = admin.login(&["operator", "token", "new", "rita", "--valid-for=15s"]);
     let watch = watch(channel.clone(), &expiring, "").await;
     let held = Held::open(
         &channel,
@@ -311,7 +311,7 @@ async fn the_fast_path_refuses_a_message_for_a_keyspace_that_was_closed_meanwhil
             Held::open(&channel, caller, "/etcdserverpb.KV/Put", &put_request("late", "v"), sent).await,
         );
     }
-    admin.run(&["keyspace", "close", "tenant-a"]);
+    admin.run(&["keyspace", "set", "tenant-a", "--closed"]);
     for call in calls {
         let (what, code) = call.complete().await;
         assert_ne!(code, Code::Ok, "{what}");

@@ -65,7 +65,7 @@ async fn status_reports_the_expiry_of_the_last_admin_token() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     let viewer = anonymous.login(&["operator", "add", "eve", "--role=viewer"]);
-    anonymous.run(&["operator", "add", "ann", "--role=admin", "--expires-in=15s"]);
+    anonymous.run(&["operator", "add", "ann", "--role=admin", "--valid-for=15s"]);
     retry("the problem", || async {
         let status = viewer.run(&["status", "--problems", "--output=json"]);
         if status.contains("admin-token-expires") && status.contains("token new ann") {

@@ -136,7 +136,7 @@ async fn an_operator_connects_with_the_files_of_operator_add_alone() {
     assert!(advice.contains("operator token new eve --out-dir"), "{advice}");
 
     // The certificate ends with its token.
-    admin.run(&["keyspace", "open", "default"]);
+    admin.run(&["keyspace", "set", "default", "--closed=false"]);
     without(&["token_file"]).run(&["put", "k", "v"]);
     admin.run(&["operator", "remove", "bob"]);
     without(&["token_file"]).fail(&["put", "k", "v"]);

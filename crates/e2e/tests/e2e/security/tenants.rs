@@ -147,7 +147,7 @@ async fn a_closed_keyspace_serves_only_its_own_tenant() {
         assert_eq!(etcdctl(&format!("bob:{b}")), "b\n");
         assert!(etcdctl(&format!("bob:{a}")).contains("invalid user ID or password"));
     }
-    run(&["keyspace", "open", "tenant-a"]);
+    run(&["keyspace", "set", "tenant-a", "--closed=false"]);
     let cluster = &cluster;
     retry("a read of what is open", || {
         let request = with_token(get(), "tenant-a", "");
@@ -170,7 +170,7 @@ async fn streams_end_when_their_client_loses_access() {
     let (own, strangers) =
         ([own(0).await, own(1).await, own(2).await], [of_all(0).await, of_all(1).await, of_all(2).await]);
     let kept = watch(&cluster, 1, "tenant-b", &admin).await;
-    run(&["keyspace", "close", "tenant-b"]);
+    run(&["keyspace", "set", "tenant-b", "--closed"]);
     for watcher in strangers {
         assert_eq!(end(watcher).await, Code::PermissionDenied);
     }
@@ -201,7 +201,7 @@ async fn a_store_that_was_down_rejects_unauthorized_clients() {
     .await;
     cluster.kill(2);
     let admin = pontoon(&cluster, "", &["operator", "add", "ann", "--role=admin"]);
-    pontoon(&cluster, &admin, &["keyspace", "close", "tenant-a"]);
+    pontoon(&cluster, &admin, &["keyspace", "set", "tenant-a", "--closed"]);
     cluster.spawn(2);
     let refused = retry("the first answer", || {
         let cluster = &cluster;

@@ -2,7 +2,7 @@
 //! record for that.
 //!
 //! Every store runs these steps, and each step is idempotent. The audit keyspace is created last and marks
-//! completion, so a restart does not undo a later `keyspace open default` or `operator remove`.
+//! completion, so a restart does not undo a later `keyspace set default --closed=false` or `operator remove`.
 
 use std::time::Duration;
 

@@ -25,7 +25,7 @@ async fn a_transaction_of_a_million_empty_operations_is_refused_undecoded(cluste
 }
 
 fn a_connection_stays_usable_after_an_early_refusal_or_says_that_it_closes(cluster: &Cluster) {
-    assert_eq!(pontoon(cluster, &["keyspace", "limit", "default", "--requests=1/s"]).0, Some(0));
+    assert_eq!(pontoon(cluster, &["keyspace", "set", "default", "--requests=1/s"]).0, Some(0));
     let (port, mut refusals) = (cluster.stores[0].client, 0);
     let mut connection = Connection::open(port);
     while refusals < 3 {

@@ -197,7 +197,7 @@ async fn every_call_is_refused_once_its_credential_has_ended() {
     world.pontoon(&["operator", "add", "carl", "--role=admin", "--certificate=carl"]);
     let (issued, signed) = (world.issued("api", "1d"), world.of_keyspace_ca());
     let lifetime = format!("{}s", LIFETIME.as_secs());
-    let (expiring, brief) = (admin("eve", &["--expires-in", &lifetime]), world.issued("brief", &lifetime));
+    let (expiring, brief) = (admin("eve", &["--valid-for", &lifetime]), world.issued("brief", &lifetime));
     // Add a margin, because a certificate is still valid during its last second.
     let expiry = tokio::time::Instant::now() + LIFETIME + Duration::from_secs(2);
     let callers = [
