@@ -7,6 +7,7 @@
 
 mod codec;
 mod derived;
+pub mod framing;
 pub mod metadata;
 mod unary;
 
@@ -19,10 +20,6 @@ pub mod v1 {
 
 /// Pontoon's own calls to a single keyspace (`proto/pontoon/keyspace/v1/usage.proto`).
 pub mod keyspace {
-    /// The prefix of the gRPC paths of Pontoon's keyspace calls. They are addressed and authorized like etcd's
-    /// calls, unlike the admin API.
-    pub const PATH_PREFIX: &str = "/pontoon.keyspace.";
-
     /// Version 1 of Pontoon's keyspace calls.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths)]

@@ -42,7 +42,6 @@ use pontoon_node::internal::{
 use pontoon_node::meta::Registry;
 use pontoon_node::{Need, Node};
 use pontoon_platform::task::in_order;
-use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -58,7 +57,7 @@ use crate::admission::{Account, Pools, Tenant};
 use crate::forward::channels::Channels;
 use crate::forward::lookup::KeyspaceLookup;
 use crate::listener::stage::{Stages, StartupStage};
-use crate::protocol::methods;
+use crate::protocol::methods::{self, Api};
 use crate::tenancy::distributed_limits::{DemandPoller, DistributedLimiter};
 use crate::tenancy::rate_limits::Meter;
 
@@ -76,16 +75,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while the store is still opening its replicas.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The services whose calls any replica can serve. The others report on the replica that the client has dialled, or change it.
-const MOVABLE_SERVICES: [&str; 6] = [
-    "/etcdserverpb.KV/",
-    "/etcdserverpb.Watch/",
-    "/etcdserverpb.Lease/",
-    "/etcdserverpb.Auth/",
-    "/v3lockpb.",
-    "/v3electionpb.",
-];
 
 /// Routes requests, and forwards those whose keyspace has no replica on this store that can serve.
 #[derive(Clone, Debug)]
@@ -185,7 +174,7 @@ impl Forwarder {
         S::Future: Send + 'static,
     {
         let shared = Arc::clone(&self.0);
-        let found = match (resume::Kind::of(&mut request, &shared), route) {
+        let found = match (resume::prepare(&mut request, &shared), route) {
             (Some(kind), Route::Local(Some(_)) | Route::Remote(_)) => {
                 return Box::pin(resume::serve(shared, resume::Local::new(inner), kind, request));
             }
@@ -225,9 +214,9 @@ impl Forwarder {
         message: &Bytes,
         served: Pin<&mut impl Future<Output = Result<FastPathResponse, Status>>>,
     ) -> ControlFlow<Upstream, Result<FastPathResponse, Status>> {
-        let is_read = || unary::is_read(request.uri().path(), || message.clone());
+        let is_read = || unary::is_read(methods::of(request), || message.clone());
         let upstream = || match self.0.route(request, || self.0.connection()) {
-            Route::Remote(upstream) if methods::is_unary(request.uri().path()) => Some(upstream),
+            Route::Remote(upstream) if methods::of(request).is_unary() => Some(upstream),
             _ => None,
         };
         let outdone = async {
@@ -308,10 +297,10 @@ fn not_open(name: &str) -> Status {
 
 /// Returns whether a request may go to another replica although this store has one.
 fn is_movable<B>(request: &Request<B>) -> bool {
-    let path = request.uri().path();
+    let method = methods::of(request);
     // The store that resumes a call must know which replica serves it.
-    let hops_max = if resume::Kind::at(path).is_some() { 1 } else { HOPS_MAX };
-    hops(request.headers()) < hops_max && MOVABLE_SERVICES.iter().any(|prefix| path.starts_with(prefix))
+    let hops_max = if method.resumption.is_some() { 1 } else { HOPS_MAX };
+    hops(request.headers()) < hops_max && method.api.is_movable()
 }
 
 impl Shared {
@@ -322,11 +311,7 @@ impl Shared {
 
     /// Routes a request using only local state. `connection` returns the ordinal of its connection.
     fn route<B>(&self, request: &Request<B>, connection: impl FnOnce() -> u64) -> Route {
-        let path = request.uri().path();
-        if !["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/pontoon.v1.Restore/", PATH_PREFIX]
-            .iter()
-            .any(|p| path.starts_with(p))
-        {
+        if !methods::of(request).api.is_routed() {
             return Route::Local(None);
         }
         let is_hidden = request.extensions().get::<HiddenKeyspace>().is_some();
@@ -416,7 +401,7 @@ impl Shared {
         }
         // Wait for a leader of the newly opened keyspace. KV calls do that themselves, but other calls would
         // fail with "no leader".
-        if !request.uri().path().starts_with("/etcdserverpb.KV/")
+        if methods::of(request).api != Api::Keys
             && let Some(group) = self.group_named(name)
         {
             dormant::awake(&self.node, &self.directory, group).await;
@@ -513,7 +498,8 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (Self { inner, forwarder }, (head, body)) = (self.clone(), request.into_parts());
         Box::pin(async move {
-            let head = Request::from_parts(head, ());
+            let mut head = Request::from_parts(head, ());
+            methods::attach(&mut head);
             let route = forwarder.settle(forwarder.route(&head, &forwarder.account()), &head).await;
             Ok(forwarder.dispatch(route, inner, head.map(|()| body)).await)
         })

@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use crate::admission::receiving::ReceivingLayer;
 use crate::protocol::deadline::time_left;
+use crate::protocol::methods::{GrpcMethod, Trait};
 
 const ENCODING: &str = "grpc-encoding";
 
@@ -18,24 +19,11 @@ const ENCODING: &str = "grpc-encoding";
 /// the connection's certificate.
 pub(crate) const GATEWAY_METADATA: &str = "grpcgateway-accept";
 
-/// The call that carries a scrape of a keyspace's metrics to a replica, and the metadata that marks it. See `health/keyspace.rs`.
-pub(crate) const SCRAPE_CALL: &str = "/etcdserverpb.Maintenance/Status";
+/// The metadata that marks a call as a scrape of a keyspace's metrics. See `health/keyspace.rs`.
 pub(crate) const SCRAPE_METADATA: &str = "pontoon-scrape";
 
-/// Returns whether operators use a call to diagnose a keyspace. Their calls of this kind are exempt from the keyspace's limits.
-pub(crate) fn is_diagnosis(path: &str) -> bool {
-    path == SCRAPE_CALL || path.starts_with(pontoon_proto::keyspace::PATH_PREFIX)
-}
-
-/// Returns whether a call addresses a keyspace, as etcd's services and their extensions do.
-pub(crate) fn is_for_keyspace(path: &str) -> bool {
-    path.starts_with("/etcdserverpb.")
-        || path.starts_with("/v3")
-        || path.starts_with(pontoon_proto::keyspace::PATH_PREFIX)
-}
-
 pub(crate) fn is_scrape<B>(request: &Request<B>) -> bool {
-    request.uri().path() == SCRAPE_CALL && request.headers().contains_key(SCRAPE_METADATA)
+    methods::of(request).has(Trait::CarriesScrapes) && request.headers().contains_key(SCRAPE_METADATA)
 }
 
 /// Returns whether the content type is `application/grpc`, alone or with a subtype or parameters. gRPC-Web is another protocol.
@@ -99,7 +87,7 @@ pub(crate) fn take_compression(request: &mut Request<()>) -> bool {
         && request.headers_mut().remove(ENCODING).is_some_and(|encoding| encoding == "gzip")
 }
 
-/// Decompresses the messages of a call to `path`.
-pub(crate) fn inflated(path: &str, body: Body, receiving: &ReceivingLayer) -> Body {
-    Body::new(gzip::Inflated::new(receiving.wrap_body(path, body), receiving.message_bytes_max()))
+/// Decompresses the messages of a call of `method`.
+pub(crate) fn inflated(method: &GrpcMethod, body: Body, receiving: &ReceivingLayer) -> Body {
+    Body::new(gzip::Inflated::new(receiving.wrap_body(method, body), receiving.message_bytes_max()))
 }

@@ -5,7 +5,7 @@
 //! | file | job |
 //! |---|---|
 //! | `tenancy/admitter.rs` | admits the calls to logs, for their service |
-//! | `tenancy/cost.rs` | which calls are queued; their kind and cost |
+//! | `tenancy/cost.rs` | the kind and cost of a queued call |
 //! | `tenancy/queue.rs` | the lock, clock and wake-ups around the scheduler; permits |
 //! | `tenancy/waits.rs` | statistics of the time spent queueing |
 //! | `tenancy/rate_limits.rs` | enforces per-keyspace rate limits and quotas |
@@ -25,6 +25,5 @@ pub(crate) mod work_class;
 
 pub(crate) use admitter::Admitter;
 pub use admitter::{TenantCall, TenantWork};
-pub(crate) use cost::Call;
 pub use queue::FairQueue;
 pub(crate) use waits::Snapshot;

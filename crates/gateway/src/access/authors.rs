@@ -9,12 +9,12 @@ use http::Request;
 use pontoon_kv::keyspace::{HiddenKeyspace, with_name};
 use pontoon_kv::{CertificateUser, ClientIdentity};
 use pontoon_node::meta::{AUDIT_NAME, OperatorRole};
-use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_tls::ConnectionInfo;
 
 use crate::access::callers::Caller;
 use crate::access::forwarded_identity::{ForwardedAuthor, ForwardedIdentity};
 use crate::access::policy::Policy;
+use crate::protocol::methods::{self, Api};
 
 fn non_empty(name: &str) -> Option<Arc<str>> {
     (!name.is_empty()).then(|| name.into())
@@ -62,7 +62,7 @@ impl From<&ClientIdentity> for ForwardedAuthor {
 /// audited even if the keyspace is public. Reads by the keyspace's owner are not audited, because the owner
 /// is the tenant.
 pub(crate) fn inspecting_operator(head: &Request<()>, policy: &Policy) -> Option<Caller> {
-    if !head.uri().path().starts_with(PATH_PREFIX) || head.extensions().get::<HiddenKeyspace>().is_some() {
+    if methods::of(head).api != Api::Inspect || head.extensions().get::<HiddenKeyspace>().is_some() {
         return None;
     }
     let registry = policy.registry();

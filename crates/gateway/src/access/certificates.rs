@@ -9,6 +9,8 @@ use pontoon_tls::ConnectionInfo;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
+use crate::protocol::methods::{self, Api};
+
 /// Checks that the certificate of a request's connection is not revoked, and that the request's keyspace still accepts it.
 pub(crate) fn check<B>(registry: &Registry, request: &Request<B>) -> Result<(), Status> {
     let connection = request.extensions().get::<ConnectionInfo>();
@@ -20,7 +22,7 @@ pub(crate) fn check<B>(registry: &Registry, request: &Request<B>) -> Result<(), 
             "pontoon: the client certificate or its CA is revoked; `pontoon keyspace credentials NAME` issues a new one",
         )));
     }
-    let Some(anchor) = anchor.filter(|_| !request.uri().path().starts_with("/grpc.")) else { return Ok(()) };
+    let Some(anchor) = anchor.filter(|_| methods::of(request).api != Api::Grpc) else { return Ok(()) };
     // Check the keyspace's id, because the name may have been reused for another tenant's keyspace.
     let accepts = |name: &str| {
         registry.group_named(name).is_some_and(|group| credentials.get(group.group, anchor).is_some())

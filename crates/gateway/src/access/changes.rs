@@ -19,19 +19,20 @@ use http::{Request, Response};
 use http_body::{Body as _, Frame};
 use pontoon_kv::keyspace::with_name;
 use pontoon_kv::outcome;
+use pontoon_proto::framing::{PREFIX_BYTES, message_bytes};
 use pontoon_tls::ConnectionInfo;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Service, ServiceExt as _};
 
-use super::grant::{Grant, PREFIX_BYTES, message_bytes, trailers};
+use super::grant::{Grant, trailers};
 use super::policy::Policy;
 use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::access::callers::{Caller, remove_tokens};
-use crate::access::recheck::{is_long_lived, takes_stream};
 use crate::access::rights::{MinRole, Right};
 use crate::admission::receiving::ReceivingLayer;
+use crate::protocol::methods::{self, Api};
 
 /// The most bytes of a rejected request that are read for its audit record.
 const REFUSED_BYTES_MAX: usize = 8 << 10;
@@ -71,7 +72,7 @@ pub(crate) fn set_caller(head: &mut Request<()>, caller: Caller) {
     head.extensions_mut().insert(caller);
     // Keep the operator's token only for the admin API, which passes it on when it forwards a call. Other
     // services would mistake it for the token of a keyspace user.
-    if !head.uri().path().starts_with("/pontoon.v1.Admin/") {
+    if methods::of(head).api != Api::Admin {
         remove_tokens(head.headers_mut());
     }
 }
@@ -135,7 +136,7 @@ impl Changes {
         S::Future: Send,
     {
         let mut messages = Messages::new(Body::new(self.receiving.receive(body)));
-        if !takes_stream(head.uri().path()) {
+        if !methods::of(&head).streams_requests() {
             let message = messages.next(usize::MAX).await.and_then(|message| {
                 message.ok_or_else(|| Status::invalid_argument("pontoon: the request has no message"))
             });
@@ -203,7 +204,8 @@ impl Changes {
             return Err(status);
         }
         let mut record = Record::from(self.audited(&head, &message));
-        let is_bulk = takes_stream(head.uri().path());
+        let method = methods::of(&head);
+        let is_bulk = method.streams_requests();
         // Only registry changes need a `Pending` record. Other calls affect one store or one group, and must
         // work without a quorum.
         let changes_registry = right.min_role >= MinRole::OperatorWithQuorum;
@@ -219,11 +221,11 @@ impl Changes {
             }
             // Authorize again, because writing the `Pending` audit record may have taken seconds, and the registry may be stale.
             if !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user) {
-                self.policy.freshness.before_call(head.uri().path(), changes_registry).await?;
+                self.policy.freshness.before_call(method.catch_up).await?;
             }
             let decided_by = Arc::downgrade(&self.policy.registry.borrow());
             let caller = self.policy.admit(&head, right)?;
-            let streams = is_long_lived(head.uri().path()) && !is_bulk;
+            let streams = method.is_long_lived() && !is_bulk;
             let grant = streams.then(|| Grant::new(Arc::clone(&self.policy), decided_by, &head));
             set_caller(&mut head, caller);
             let body = Body::new(Frames(stream::iter([Ok(Frame::data(message))]).boxed()));

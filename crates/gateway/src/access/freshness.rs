@@ -16,29 +16,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
+use crate::protocol::methods::CatchUp;
+
 /// How long a call waits for the registry. That is enough for an election, and for the registry's replica to open.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a call that must work without a quorum waits for a leader that this store believes in.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The calls of the admin API that their group's log orders with the changes of access.
-const ORDERED: [&str; 11] = [
-    "/pontoon.v1.Admin/AppendLog",
-    "/pontoon.v1.Admin/ReadLog",
-    "/pontoon.v1.Admin/TailLog",
-    "/pontoon.v1.Logs/ReadLogSnapshot",
-    "/pontoon.v1.Logs/RestoreTrimmedLog",
-    "/pontoon.v1.Logs/SaveLog",
-    "/pontoon.v1.Logs/TrimLog",
-    "/pontoon.v1.Restore/HashCopy",
-    "/pontoon.v1.Restore/Look",
-    "/pontoon.v1.Restore/Rewrite",
-    "/pontoon.v1.Restore/Scan",
-];
-
-/// The only change of the registry that must work without its quorum.
-const APPLY_RECOVERY: &str = "/pontoon.v1.QuorumRecovery/ApplyRecovery";
 
 /// Waits for this store's registry.
 #[derive(Debug)]
@@ -68,20 +52,15 @@ impl Freshness {
         }
     }
 
-    /// Catches up before a call of the admin API is authorized. `changes_registry` says that the call needs the registry's quorum.
-    /// Other calls go on without it, so that operators can inspect and repair a cluster.
+    /// Catches up as far as a call of the admin API needs, before it is authorized.
     ///
     /// # Errors
-    /// The call changes the registry or loads a group, and the registry has no quorum.
-    pub(crate) async fn before_call(&self, path: &str, changes_registry: bool) -> Result<(), Status> {
-        if ORDERED.contains(&path) {
-            return Ok(());
-        }
-        if (changes_registry && path != APPLY_RECOVERY)
-            || path.starts_with("/pontoon.v1.Restore/")
-            || path == "/pontoon.v1.Logs/LoadLog"
-        {
-            return self.catch_up().await;
+    /// The call requires a current registry, which has no quorum.
+    pub(crate) async fn before_call(&self, need: CatchUp) -> Result<(), Status> {
+        match need {
+            CatchUp::Unneeded => return Ok(()),
+            CatchUp::Required => return self.catch_up().await,
+            CatchUp::BestEffort => {}
         }
         if self.node.leadership(META_GROUP).is_some_and(|(_, leader)| leader.is_some()) {
             let _ = timeout(SHORT_TIMEOUT, self.node.read_barrier(META_GROUP)).await;

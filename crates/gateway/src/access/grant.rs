@@ -19,6 +19,7 @@ use pontoon_kv::internal::Authorizer;
 use pontoon_kv::keyspace::{BoundKeyspace, DialledHost, HostMeaning, with_name};
 use pontoon_node::meta::{ClusterVersion, Registry};
 use pontoon_platform::task::in_order;
+use pontoon_proto::framing::{PREFIX_BYTES, message_bytes};
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_raft_core::types::GroupId;
 use tonic::Status;
@@ -27,11 +28,7 @@ use tonic::body::Body;
 use super::hosts;
 use super::policy::Policy;
 use crate::access::callers::token_expiry_ms;
-use crate::access::recheck::{is_long_lived, takes_stream};
-use crate::protocol::is_for_keyspace;
-
-/// The gRPC message prefix: a compression flag and a length.
-pub(crate) const PREFIX_BYTES: usize = 5;
+use crate::protocol::methods;
 
 /// The authorization of one request.
 pub(crate) struct Grant {
@@ -84,8 +81,7 @@ impl Grant {
             (HeaderValue::from_str(name).ok(), now.group_named(name).map(|group| group.id()))
         });
         let (name, group) = named.unwrap_or_default();
-        let path = head.uri().path();
-        let group = group.filter(|_| is_for_keyspace(path) || path.starts_with("/pontoon.v1.Restore/"));
+        let group = group.filter(|_| methods::of(&head).api.is_routed());
         let is_by_alias = matches!(head.extensions().get(), Some(HostMeaning::Keyspace(_)))
             && !head.headers().contains_key(KEYSPACE)
             && head.extensions().get::<BoundKeyspace>().is_none();
@@ -197,7 +193,7 @@ impl Grant {
 
     /// Wraps a request body so that no message reaches the service unless the request is authorized at that moment.
     fn check_requests(self: &Arc<Self>, body: Body) -> Body {
-        let unary = (!takes_stream(self.head.uri().path())).then(Unary::default);
+        let unary = (!methods::of(&self.head).streams_requests()).then(Unary::default);
         Body::new(CheckedRequest { body, grant: Arc::clone(self), unary })
     }
 
@@ -238,7 +234,7 @@ pub(crate) fn enforce<F: Future<Output = Response<Body>>, S: FnOnce(Request<Body
     request: Request<Body>,
     serve: S,
 ) -> impl Future<Output = Result<Response<Body>, Status>> + use<F, S> {
-    let is_long_lived = is_long_lived(request.uri().path());
+    let is_long_lived = methods::of(&request).is_long_lived();
     let served = serve(match &grant {
         Some(grant) => request.map(|body| grant.check_requests(body)),
         None => request,
@@ -296,12 +292,6 @@ impl Unary {
         self.seen += data.len();
         (self.seen >= end).then(|| end - before)
     }
-}
-
-/// The length of the gRPC message that `data` begins with, including its prefix; `None` if the prefix is incomplete.
-pub(crate) fn message_bytes(data: &[u8]) -> Option<usize> {
-    let [_, length @ ..] = data.first_chunk::<PREFIX_BYTES>()?;
-    Some(PREFIX_BYTES + u32::from_be_bytes(*length) as usize)
 }
 
 impl http_body::Body for CheckedRequest {

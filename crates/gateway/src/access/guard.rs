@@ -35,9 +35,9 @@ use crate::access::forwarded_grant;
 use crate::access::freshness::{CATCH_UP_TIMEOUT, POLL_INTERVAL};
 use crate::access::grant::Grant;
 use crate::access::hosts::presumes_default;
-use crate::access::policy::{LOGIN, Policy, Refusal, lacks_first_admin};
+use crate::access::policy::{Policy, Refusal, lacks_first_admin};
 use crate::access::private_keyspaces::EnteredByRole;
-use crate::access::rights::{METRICS, MinRole, Owners, REWRITE, Right};
+use crate::access::rights::{MinRole, Owners, Right};
 use crate::access::trust::RegistryTrust;
 use crate::access::unnamed;
 use crate::access::without_admin::WithoutAdmin;
@@ -45,7 +45,7 @@ use crate::admission::Account;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::slots::Origin;
 use crate::forward::lookup::KeyspaceLookup;
-use crate::protocol::{is_diagnosis, is_for_keyspace};
+use crate::protocol::methods::{self, Api, GrpcMethod, Trait};
 use crate::sender::Sender;
 use crate::telemetry::outcomes::Outcomes;
 
@@ -224,7 +224,7 @@ impl Guard {
     /// Authenticates the sender of a request, for billing.
     pub(crate) fn origin(&self, request: &Request<()>) -> Origin {
         self.shared.policy.origin(
-            request.uri().path(),
+            methods::of(request),
             request.headers(),
             request.extensions(),
             self.has_admin,
@@ -257,10 +257,10 @@ impl Shared {
         self.current.send_replace(true);
     }
 
-    /// Returns whether a request for `path` must wait because the local registry has not caught up since
+    /// Returns whether a request to `api` must wait because the local registry has not caught up since
     /// startup.
-    fn is_behind(&self, path: &str) -> bool {
-        !self.is_current.load(Ordering::Relaxed) && (is_for_keyspace(path) || path == METRICS)
+    fn is_behind(&self, api: Api) -> bool {
+        !self.is_current.load(Ordering::Relaxed) && (api.is_for_tenants() || api == Api::Metrics)
     }
 
     /// Waits until the local registry has caught up, for at most a few seconds from the first waiting
@@ -315,8 +315,8 @@ impl Shared {
     /// Authorizes the headers of a call that needs a role. `has_admin` is whether this listener serves the
     /// admin API.
     async fn admit(&self, head: &Request<()>, right: Right, has_admin: bool) -> Result<Caller, Status> {
-        let policy = &self.policy;
-        if !has_admin && head.uri().path() != METRICS && !policy.comes_from_store(head) {
+        let (policy, method) = (&self.policy, methods::of(head));
+        if !has_admin && method.api != Api::Metrics && !policy.comes_from_store(head) {
             return Err(wrong_listener());
         }
         if self.may_lack_operators(right) {
@@ -328,8 +328,8 @@ impl Shared {
                 policy.admit(head, right)?
             }
             // `changes.rs` catches up for a change, once its message has arrived.
-            Ok(caller) if !caller.name.is_empty() && self.is_first_read(head, right) => {
-                policy.freshness.before_call(head.uri().path(), false).await?;
+            Ok(caller) if !caller.name.is_empty() && self.is_first_read(head, method) => {
+                policy.freshness.before_call(method.catch_up).await?;
                 policy.admit(head, right)?
             }
             decided => decided?,
@@ -341,9 +341,8 @@ impl Shared {
     }
 
     /// Returns whether a call of the admin API comes from a client, and changes no setting of the cluster.
-    fn is_first_read(&self, head: &Request<()>, right: Right) -> bool {
-        let path = head.uri().path();
-        path != METRICS && !right.changes(path) && !self.policy.comes_from_store(head)
+    fn is_first_read(&self, head: &Request<()>, method: &GrpcMethod) -> bool {
+        method.api != Api::Metrics && !method.changes_cluster() && !self.policy.comes_from_store(head)
     }
 
     /// Authorizes the headers of a request for a keyspace.
@@ -358,7 +357,7 @@ impl Shared {
         // Reject an unknown token if the request names no keyspace, because the token may have been meant to
         // select one. Falling back to the keyspace `default` would put the caller's data where other clients
         // can read it.
-        if is_unknown && !names_one(head.headers(), head.extensions()) && head.uri().path() != LOGIN {
+        if is_unknown && !names_one(head.headers(), head.extensions()) && !methods::of(head).is_login() {
             return Err(bad_token());
         }
         Ok(())
@@ -407,15 +406,14 @@ impl Guard {
     /// The request is refused.
     pub(crate) async fn decide(&self, mut head: Request<()>, account: &Account) -> Result<Verdict, Status> {
         let (shared, policy) = (&self.shared, &self.shared.policy);
-        let is_for_keyspace = is_for_keyspace(head.uri().path());
-        if shared.is_behind(head.uri().path()) {
+        let method = methods::of(&head);
+        let is_for_keyspace = method.api.is_for_tenants();
+        if shared.is_behind(method.api) {
             Box::pin(Arc::clone(shared).become_current(is_for_keyspace)).await?;
         }
         // Calls that only read the cluster's state need not wait, so that `status` can show why a new cluster has no quorum.
         if shared.lacks_first_admin()
-            && policy
-                .right(head.uri().path())
-                .map_or(is_for_keyspace, |right| right.min_role > MinRole::Viewer)
+            && policy.right(method).map_or(is_for_keyspace, |right| right.min_role > MinRole::Viewer)
             && !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
         {
             Box::pin(shared.await_first_admin()).await?;
@@ -427,7 +425,7 @@ impl Guard {
             (shared.is_current.load(Ordering::Relaxed), Arc::downgrade(&policy.registry.borrow()));
         let (has_token, mut sender) = (token(head.headers()).is_some(), None);
         let certified = policy.certify(&mut head);
-        let (caller, by_role) = match policy.right(head.uri().path()) {
+        let (caller, by_role) = match policy.right(method) {
             Some(right) => {
                 let admitted = match certified {
                     Ok(()) => Box::pin(shared.admit(&head, right, self.has_admin)).await,
@@ -436,7 +434,7 @@ impl Guard {
                 // A forwarded call was already audited by the store that forwarded it.
                 let is_first = !policy.comes_from_store(&head);
                 if let Some(changes) = self.changes.clone().filter(|_| is_first) {
-                    if right.changes(head.uri().path()) {
+                    if method.changes_cluster() {
                         return Ok(Verdict::Audited(Box::new(Change {
                             changes,
                             head,
@@ -450,7 +448,7 @@ impl Guard {
                 }
                 let caller = admitted?;
                 head.extensions_mut().insert(caller.clone());
-                if let Some(changes) = self.changes.as_ref().filter(|_| head.uri().path() == REWRITE) {
+                if let Some(changes) = self.changes.as_ref().filter(|_| method.has(Trait::Rewinds)) {
                     changes.record_rewinds(&mut head);
                 }
                 let restores = is_first && right.owners == Owners::Addressed && caller.has_access_to_all();
@@ -469,8 +467,7 @@ impl Guard {
                 let by_role = head.extensions_mut().remove().map(|EnteredByRole(caller)| caller);
                 let by_role = by_role.or_else(|| authors::inspecting_operator(&head, policy));
                 // The caller's role exempts a diagnosis from the keyspace's limits, also on a store that it is forwarded to.
-                let diagnoses =
-                    is_diagnosis(head.uri().path()) && policy.registry.borrow().operators.ask_for_login();
+                let diagnoses = method.is_diagnosis() && policy.registry.borrow().operators.ask_for_login();
                 let operator =
                     diagnoses.then(|| policy.caller(&head)).flatten().filter(Caller::has_access_to_all);
                 (operator, by_role.filter(|_| !policy.comes_from_store(&head)))

@@ -24,16 +24,14 @@ use crate::access::callers::{
 use crate::access::freshness::Freshness;
 use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
 use crate::access::recheck::RightsWatcher;
-use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
+use crate::access::rights::{MinRole, Owners, Right};
 use crate::admission::slots::Origin;
+use crate::protocol::methods::{self, Api, GrpcMethod, Trait};
 use crate::sender::{Credential, Sender, Standing, first_bytes};
 use crate::telemetry::outcomes::Outcomes;
 
 /// The permission needed to read the metrics while any keyspace is private.
 const METRICS_RIGHT: Right = Right { min_role: MinRole::Viewer, owners: Owners::No };
-
-/// etcd's call to log in.
-pub(crate) const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// Authorizes requests against the registry.
 #[derive(Debug)]
@@ -87,11 +85,11 @@ impl Policy {
 
     /// Returns the role that a call needs; `None` if the keyspace's own authorization applies, or the call is
     /// public.
-    pub(crate) fn right(&self, path: &str) -> Option<Right> {
-        if path == METRICS {
+    pub(crate) fn right(&self, method: &GrpcMethod) -> Option<Right> {
+        if method.api == Api::Metrics {
             return Some(METRICS_RIGHT).filter(|_| !self.registry.borrow().closed.is_empty());
         }
-        rights::of_call(path)
+        method.right
     }
 
     /// Returns whether the request was forwarded by another store, with the identity of an operator.
@@ -122,7 +120,7 @@ impl Policy {
     /// serves the admin API.
     pub(crate) fn origin(
         &self,
-        path: &str,
+        method: &GrpcMethod,
         headers: &HeaderMap,
         extensions: &Extensions,
         has_admin: bool,
@@ -142,7 +140,7 @@ impl Policy {
             }
             Authentication::Operator(_) => Origin::Operator,
             // Until the cluster has an admin, every caller of the admin API is one.
-            _ if has_admin && !registry.operators.ask_for_login() && rights::of_call(path).is_some() => {
+            _ if has_admin && !registry.operators.ask_for_login() && method.right.is_some() => {
                 Origin::Operator
             }
             _ => Origin::Anonymous,
@@ -222,7 +220,7 @@ impl Policy {
         if registry.operators.by_name.is_empty() {
             return Ok(());
         }
-        if head.uri().path() == LOGIN {
+        if methods::of(head).is_login() {
             head.extensions_mut().insert(logins(self.registry.clone()));
         }
         if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry) }
@@ -240,7 +238,7 @@ impl Policy {
     /// The request would now be rejected.
     pub(crate) fn confirm(&self, head: &Request<()>) -> Result<(), Status> {
         certificates::check(&self.registry.borrow(), head)?;
-        if let Some(right) = self.right(head.uri().path()) {
+        if let Some(right) = self.right(methods::of(head)) {
             let now = self.admit(head, right)?;
             // The service keeps filtering its results by the rights that the caller had when the call began.
             // So end the call if the caller has since been demoted to the owner role, or is an owner that has
@@ -291,8 +289,8 @@ fn permit(registry: &Registry, head: &Request<()>, caller: &Caller, right: Right
     };
     // Never restore into the audit log: a restore would replace its records, and block writes until it
     // finishes.
-    let path = head.uri().path();
-    let restores = path.starts_with("/pontoon.v1.Restore/") && path != "/pontoon.v1.Restore/Look";
+    let method = methods::of(head);
+    let restores = method.api == Api::Restore && !method.has(Trait::LooksAtRestore);
     if restores && addresses(&|name| name == AUDIT_NAME) {
         return Err(Status::permission_denied(
             "pontoon: only stores write the audit log; restore it under another name",

@@ -14,17 +14,7 @@ use pontoon_tls::ConnectionInfo;
 
 use crate::access::callers::{Authentication, Caller, identify};
 use crate::access::forwarded_identity::ForwardedIdentity;
-
-const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
-
-/// The calls with which operators may read the audit log.
-const READS: [&str; 5] = [
-    "/etcdserverpb.KV/Range",
-    "/etcdserverpb.Watch/Watch",
-    SNAPSHOT,
-    "/pontoon.keyspace.v1.Inspect/History",
-    "/pontoon.keyspace.v1.Inspect/Usage",
-];
+use crate::protocol::methods::{self, Trait};
 
 /// A request extension: the request is authorized for the private keyspace of this name.
 #[derive(Clone, Debug)]
@@ -66,7 +56,7 @@ fn set_name<B>(request: &mut Request<B>, keyspace: &str) {
     let Ok(keyspace) = HeaderValue::from_str(keyspace) else { return };
     // Request etcd's snapshot format explicitly. The keyspace metadata added below would make the request
     // look like one from Pontoon's CLI, and `etcdctl snapshot save` would get Pontoon's format.
-    if request.uri().path() == SNAPSHOT && !request.headers().contains_key(SNAPSHOT_FORMAT) {
+    if methods::of(request).has(Trait::Snapshot) && !request.headers().contains_key(SNAPSHOT_FORMAT) {
         request.headers_mut().insert(SNAPSHOT_FORMAT, HeaderValue::from_static(SNAPSHOT_FORMAT_ETCD));
     }
     request.headers_mut().insert(KEYSPACE, keyspace);
@@ -127,7 +117,7 @@ pub(crate) fn enter<B>(request: &mut Request<B>, registry: &Registry) -> Result<
     let Some((name, group)) = selected.ok().flatten() else { return check_token(&authentication) };
     let bound = request.extensions().get::<ConnectionInfo>().and_then(|info| info.certificate.as_deref());
     // Only stores may write the audit log.
-    let is_reserved = name == AUDIT_NAME && !READS.contains(&request.uri().path());
+    let is_reserved = name == AUDIT_NAME && !methods::of(request).has(Trait::ReadsAuditLog);
     let is_tenant = caller.is_some_and(|caller| caller.owns(group))
         || bound.is_some_and(|certificate| certificate.keyspaces.contains(&name));
     let by_role = caller.filter(|caller| caller.has_access_to_all());

@@ -1,46 +1,11 @@
-//! Lists the long-running calls, during which a credential can expire or be revoked, and signals them to
-//! check their authorization again (`access/grant.rs`).
+//! Signals long-lived calls, during which a credential can expire or be revoked, to check their authorization again
+//! (`access/grant.rs`).
 
 use std::sync::{Arc, OnceLock};
 
 use pontoon_node::meta::Registry;
 use pontoon_platform::task::in_order;
 use tokio::sync::watch;
-
-/// Calls whose request is a stream of messages.
-const REQUEST_STREAMS: [&str; 5] = [
-    "/etcdserverpb.Lease/LeaseKeepAlive",
-    "/etcdserverpb.Watch/Watch",
-    "/pontoon.v1.Keyspaces/CreateMany",
-    "/pontoon.v1.Keyspaces/RetireMany",
-    "/pontoon.v1.Restore/Fill",
-];
-
-/// The calls that have a single request but no bound on their duration: the response is a stream, or waits
-/// for another client.
-const LONG_RESPONSES: &[&str] = &[
-    "/etcdserverpb.KV/RangeStream",
-    "/etcdserverpb.Maintenance/Snapshot",
-    "/pontoon.v1.Admin/TailLog",
-    "/pontoon.v1.Keyspaces/Changes",
-    "/pontoon.v1.Keyspaces/DescribeMany",
-    "/pontoon.v1.Keyspaces/Save",
-    "/pontoon.v1.Logs/ReadLogSnapshot",
-    "/pontoon.v1.Logs/SaveLog",
-    "/v3electionpb.Election/Campaign",
-    "/v3electionpb.Election/Observe",
-    "/v3lockpb.Lock/Lock",
-];
-
-/// Whether the request of a call is a stream of messages.
-pub(crate) fn takes_stream(path: &str) -> bool {
-    REQUEST_STREAMS.contains(&path)
-}
-
-/// Whether a call can outlive its credential.
-pub(crate) fn is_long_lived(path: &str) -> bool {
-    takes_stream(path) || LONG_RESPONSES.contains(&path)
-}
 
 /// Notifies running calls that their caller may have lost a permission.
 #[derive(Debug, Default)]
@@ -76,26 +41,4 @@ fn spawn_notifier(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiv
         }
     });
     changes
-}
-
-#[cfg(test)]
-mod tests {
-    use prost::Message as _;
-    use prost_types::FileDescriptorSet;
-
-    use super::*;
-
-    #[test]
-    fn every_streaming_call_of_the_proto_files_is_listed() {
-        let files = FileDescriptorSet::decode(pontoon_proto::DESCRIPTORS).expect("readable").file;
-        for file in files.iter().filter(|file| !file.package().starts_with("pontoon.peer.")) {
-            for service in &file.service {
-                for method in &service.method {
-                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    assert_eq!(takes_stream(&path), method.client_streaming(), "{path}");
-                    assert!(is_long_lived(&path) || !method.server_streaming(), "{path}");
-                }
-            }
-        }
-    }
 }

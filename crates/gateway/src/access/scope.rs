@@ -13,9 +13,10 @@ use pontoon_tls::internal::ListedHosts;
 use tonic::Status;
 
 use crate::access::forwarded_identity::ForwardedIdentity;
+use crate::access::hosts;
 use crate::access::private_keyspaces::name_by_certificate;
-use crate::access::{hosts, rights};
 use crate::protocol::GATEWAY_METADATA;
+use crate::protocol::methods::{self, Api};
 
 /// Resolves a request's keyspace from its host name or certificate, records the certificate's user, and checks the scope.
 ///
@@ -59,8 +60,8 @@ fn check<B>(request: &Request<B>, registry: &Registry) -> Result<(), Status> {
     let Some(certificate) = connection.certificate.as_deref().filter(|c| !c.keyspaces.is_empty()) else {
         return Ok(());
     };
-    let path = request.uri().path();
-    if path.starts_with("/grpc.health.") || path.starts_with("/grpc.reflection.") {
+    let method = methods::of(request);
+    if method.api == Api::Grpc {
         return Ok(());
     }
     let refused = |what: String| {
@@ -70,16 +71,16 @@ fn check<B>(request: &Request<B>, registry: &Registry) -> Result<(), Status> {
             names.join(", ")
         )))
     };
-    if path.starts_with("/pontoon.") && !path.starts_with(pontoon_proto::keyspace::PATH_PREFIX) {
+    if method.api.is_for_operators() || method.api == Api::Peer {
         return refused("the admin API covers all keyspaces".to_owned());
     }
     // A certificate that is bound to keyspaces must not change the membership, which affects all tenants.
     // etcd's membership calls look like requests to a keyspace, so in a cluster without an admin user no other
     // check would reject them.
-    if rights::of_call(path).is_some() {
+    if method.right.is_some() {
         return refused("a membership change affects all keyspaces".to_owned());
     }
-    if path == rights::METRICS {
+    if method.api == Api::Metrics {
         return refused("the metrics cover all keyspaces".to_owned());
     }
     with_name(request.headers(), request.extensions(), |name| {

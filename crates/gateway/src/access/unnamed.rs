@@ -6,7 +6,8 @@ use pontoon_node::meta::{GroupKind, OperatorRole};
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
 
-use crate::access::policy::{LOGIN, Policy};
+use crate::access::policy::Policy;
+use crate::protocol::methods;
 
 /// Checks a request after its certificate or its login has had the chance to select a keyspace.
 ///
@@ -15,7 +16,7 @@ use crate::access::policy::{LOGIN, Policy};
 pub(crate) fn check(head: &Request<()>, policy: &Policy) -> Result<(), Status> {
     let extensions = head.extensions();
     // An owner's login selects a keyspace only for the calls that follow it.
-    if names_one(head.headers(), extensions) || head.uri().path() == LOGIN {
+    if names_one(head.headers(), extensions) || methods::of(head).is_login() {
         return Ok(());
     }
     if let Some(owner) = policy.caller(head).filter(|caller| caller.role == OperatorRole::Owner) {

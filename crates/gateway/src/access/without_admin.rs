@@ -26,6 +26,7 @@ use crate::access::callers::{Caller, TOKEN_METADATA, token};
 use crate::access::default_keyspace::DefaultKeyspace;
 use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::rights::{MinRole, Owners, Right};
+use crate::protocol::methods;
 
 /// For this long, the calls to logs rely on an earlier finding that `default` has no users. They are frequent, and a store
 /// without a replica would ask another store for each.
@@ -109,9 +110,7 @@ impl WithoutAdmin {
         match state.has_users {
             true if state.is_root => Ok(None),
             // etcd's clients recognize the errors of its membership calls by their text.
-            true if head.uri().path().starts_with("/etcdserverpb.") => {
-                Err(EtcdError::PermissionDenied.status())
-            }
+            true if methods::of(head).api.is_etcd() => Err(EtcdError::PermissionDenied.status()),
             true => Err(refusal("the etcd user root of the keyspace default", "")),
             false if is_trusted => Ok(None),
             false => {

@@ -21,18 +21,14 @@ use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::FailureCause;
 use pontoon_kv::outcome;
+use pontoon_proto::framing::{PREFIX_BYTES, payload_bytes};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 pub(crate) use timeout::ReceiveTimeout;
 
 use crate::admission::{self, Account, Charge, Pools, SMALL_BYTES};
-use crate::protocol::methods;
-
-/// The path prefixes of etcd's API, and of Pontoon's own keyspace calls, which get the same message size
-/// limit.
-pub(crate) const ETCD_CALLS: [&str; 4] =
-    ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", pontoon_proto::keyspace::PATH_PREFIX];
+use crate::protocol::methods::{self, GrpcMethod};
 
 /// The codes with which the JSON gateway and the gzip decoder reject a body. They are passed on unchanged.
 const REFUSALS: [Code; 3] = [Code::InvalidArgument, Code::ResourceExhausted, Code::DeadlineExceeded];
@@ -72,17 +68,14 @@ impl ReceivingLayer {
 
     /// Adds memory accounting and a timeout to the body of any request, unary or streaming.
     pub(crate) fn wrap<B>(&self, request: Request<B>) -> Request<Received<B>> {
-        let (head, body) = request.into_parts();
-        let body = self.wrap_body(head.uri.path(), body);
-        Request::from_parts(head, body)
+        let method = methods::of(&request);
+        request.map(|body| self.wrap_body(method, body))
     }
 
-    /// Like [`Self::wrap`], for the body of a request for `path`.
-    pub(crate) fn wrap_body<B>(&self, path: &str, body: B) -> Received<B> {
-        let is_etcd = ETCD_CALLS.iter().any(|prefix| path.starts_with(prefix));
-        let bytes_max = if is_etcd { self.message_bytes_max } else { usize::MAX };
-        let is_stream = methods::at(path).is_some_and(|method| method.streams_requests);
-        Received::new(body, self.charge(), bytes_max, is_stream)
+    /// Like [`Self::wrap`], for the body of a call of `method`.
+    pub(crate) fn wrap_body<B>(&self, method: &GrpcMethod, body: B) -> Received<B> {
+        let bytes_max = if method.api.is_for_tenants() { self.message_bytes_max } else { usize::MAX };
+        Received::new(body, self.charge(), bytes_max, method.streams_requests())
     }
 
     pub(crate) fn message_bytes_max(&self) -> usize {
@@ -136,7 +129,7 @@ where
 /// Follows the message boundaries of a gRPC body. Each message has a five-byte prefix that ends with its length.
 #[derive(Debug, Default)]
 struct Framing {
-    prefix: [u8; 5],
+    prefix: [u8; PREFIX_BYTES],
     /// The bytes received of the current message, prefix included.
     received: usize,
     /// The size of the largest message so far, including one that is still arriving.
@@ -176,8 +169,7 @@ impl Framing {
     }
 
     fn len(&self) -> usize {
-        let [_, length @ ..] = self.prefix;
-        self.prefix.len() + u32::from_be_bytes(length) as usize
+        PREFIX_BYTES + payload_bytes(self.prefix)
     }
 }
 

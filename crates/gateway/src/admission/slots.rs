@@ -23,9 +23,8 @@ use pontoon_kv::outcome;
 use pontoon_raft_core::types::GroupId;
 use tonic::Status;
 
-use crate::admission::receiving::ETCD_CALLS;
 use crate::admission::{Account, Charge, Pools, Tenant};
-use crate::protocol::{SCRAPE_CALL, is_diagnosis};
+use crate::protocol::methods::{self, Api, GrpcMethod, Trait};
 
 /// A request takes one extra slot per this many bytes of headers, because HPACK lets a client repeat large
 /// headers at almost no cost.
@@ -52,12 +51,12 @@ pub(crate) struct Demand {
 
 impl Demand {
     pub(crate) fn of(request: &Request<()>) -> Self {
-        let path = request.uri().path();
+        let method = methods::of(request);
         Self {
             slots: slots_of(request),
-            is_routed: is_routed(path),
-            is_diagnosis: is_diagnosis(path),
-            is_probe: is_probe(path),
+            is_routed: is_billed_to_keyspace(method),
+            is_diagnosis: method.is_diagnosis(),
+            is_probe: method.is_probe(),
         }
     }
 }
@@ -83,22 +82,10 @@ fn slots_of<B>(request: &Request<B>) -> usize {
     1 + (target + request.headers().iter().map(entry).sum::<usize>()) / HEADER_BYTES_PER_SLOT
 }
 
-/// Returns whether a path is a health check or a metrics scrape. None of them is a stream.
-fn is_probe(path: &str) -> bool {
-    const PROBES: [&str; 7] =
-        ["/grpc.health.v1.Health/Check", SCRAPE_CALL, "/livez", "/readyz", "/health", "/metrics", "/version"];
-    PROBES.iter().any(|prefix| path.starts_with(prefix))
-}
-
-/// Returns whether a call is billed to the keyspace that it is routed to.
-fn is_routed(path: &str) -> bool {
-    match path.strip_prefix("/etcdserverpb.Cluster/") {
-        Some(method) => method == "MemberList",
-        None => {
-            ETCD_CALLS.iter().any(|prefix| path.starts_with(prefix)) && path != SCRAPE_CALL
-                || path.starts_with("/pontoon.v1.Restore/")
-        }
-    }
+/// Returns whether a call is billed to the keyspace that it is routed to. Membership changes and scrapes are not.
+fn is_billed_to_keyspace(method: &GrpcMethod) -> bool {
+    method.api == Api::Restore
+        || method.api.is_for_tenants() && method.right.is_none() && !method.has(Trait::CarriesScrapes)
 }
 
 impl Admission {

@@ -12,11 +12,11 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::Frame;
 use pontoon_kv::internal::list_padding;
+use pontoon_proto::framing::PREFIX_BYTES;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::response::take_spare;
-use crate::access::grant::PREFIX_BYTES;
 use crate::admission::{Charge, SMALL_BYTES};
 
 /// The part of a response that comes next. All fields of a `RangeResponse` have tags of one byte.

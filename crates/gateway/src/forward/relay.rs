@@ -80,12 +80,13 @@ impl Relay {
         let (channels, pools) = (self.0.dialling(dialer), Arc::clone(&Account::current().pools));
         let dispatcher = Dispatcher { node: node.clone(), channels, pools };
         let route = Arc::new((dispatcher, Upstream { name: name.to_owned(), stores }));
-        StoreChannel::new(tower::service_fn(move |request: http::Request<Body>| {
+        StoreChannel::new(tower::service_fn(move |mut request: http::Request<Body>| {
+            let is_unary = methods::attach(&mut request).is_unary();
             let (route, (mut head, body)) = (Arc::clone(&route), request.into_parts());
             let (timeout, path) = (head.headers.remove(TIMEOUT), head.uri.path());
             let identity = head.extensions.remove().unwrap_or_default();
             let encoded = tunnel::encode(path, std::mem::take(&mut head.headers), &identity);
-            let request = ForwardedRequest::new(body, methods::is_unary(path));
+            let request = ForwardedRequest::new(body, is_unary);
             async move {
                 let ((dispatcher, upstream), head) = (&*route, http::Request::from_parts(head, ()));
                 let call = Call { head: &head, own_headers: &[], timeout, request };

@@ -60,6 +60,7 @@ use crate::access::callers::hops;
 use crate::access::forwarded_grant::{renew, required_revision};
 use crate::access::grant::trailers;
 use crate::admission::{self, Account};
+use crate::protocol::methods::{self, Resume};
 
 /// A response up to this size is passed on only when it is complete. A larger one is passed on as it arrives.
 const HELD_BYTES_MAX: usize = 256 << 10;
@@ -73,34 +74,15 @@ const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The services of this store's replicas.
 pub(super) type Local = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
 
-/// The calls that can be resumed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Watch,
-    KeepAlive,
-    Wait,
-    Observe,
+/// Returns how this store must resume a call that comes from a client. If another store resumes the call, this adds [`Resumable`] to
+/// the request.
+pub(super) fn prepare<B>(request: &mut Request<B>, shared: &Shared) -> Option<Resume> {
+    let kind = methods::of(request).resumption?;
+    metadata::read(request, || do_all_stores_resume(shared));
+    (hops(request.headers()) == 0).then_some(kind)
 }
 
-impl Kind {
-    pub(super) fn at(path: &str) -> Option<Self> {
-        match path {
-            "/etcdserverpb.Watch/Watch" => Some(Self::Watch),
-            "/etcdserverpb.Lease/LeaseKeepAlive" => Some(Self::KeepAlive),
-            "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => Some(Self::Wait),
-            "/v3electionpb.Election/Observe" => Some(Self::Observe),
-            _ => None,
-        }
-    }
-
-    /// Returns the kind of a call that this store must resume: one that comes from a client. If another store resumes the call,
-    /// this adds [`Resumable`] to the request.
-    pub(super) fn of<B>(request: &mut Request<B>, shared: &Shared) -> Option<Self> {
-        let kind = Self::at(request.uri().path())?;
-        metadata::read(request, || do_all_stores_resume(shared));
-        (hops(request.headers()) == 0).then_some(kind)
-    }
-
+impl Resume {
     /// Begins to follow the call whose request has these extensions.
     fn progress(self, extensions: &mut Extensions) -> Box<dyn Progress> {
         match self {
@@ -138,7 +120,7 @@ impl PartialEq for Target {
 struct Call {
     shared: Arc<Shared>,
     local: Local,
-    kind: Kind,
+    kind: Resume,
     head: Request<()>,
     account: Arc<Account>,
     name: String,
@@ -161,7 +143,7 @@ struct Call {
 pub(super) async fn serve(
     shared: Arc<Shared>,
     local: Local,
-    kind: Kind,
+    kind: Resume,
     request: Request<Body>,
 ) -> Response<Body> {
     let (mut head, body) = shared.receiving.wrap(request).into_parts();
@@ -176,7 +158,10 @@ pub(super) async fn serve(
         group: shared.group_named(&name),
         name,
         requests,
-        resumable: Resumable { lease: if kind == Kind::Wait { random() } else { 0 }, ..Resumable::default() },
+        resumable: Resumable {
+            lease: if kind == Resume::Wait { random() } else { 0 },
+            ..Resumable::default()
+        },
         began: Instant::now(),
         target: None,
         failures: Failures::new(),
@@ -247,7 +232,7 @@ impl Call {
     fn can_resume(&self) -> bool {
         // A store of release 0.3 may delete the key of an abandoned attempt, although the client holds the lock by then.
         let is_unsafe =
-            self.kind == Kind::Wait && self.requests.has_sent() && !do_all_stores_resume(&self.shared);
+            self.kind == Resume::Wait && self.requests.has_sent() && !do_all_stores_resume(&self.shared);
         !is_unsafe && self.requests.can_resume(self.responses.is_within_message())
     }
 
@@ -301,7 +286,7 @@ impl Call {
         let has_no_quorum =
             is_stall && self.stalled_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < STALL_MEMORY);
         // An election can take longer than a keep-alive waits for it, and no other replica stands in for a local one.
-        let awaits_election = self.kind == Kind::KeepAlive
+        let awaits_election = self.kind == Resume::KeepAlive
             && matches!(
                 (&target, FailureCause::of(status)),
                 (Target::Local(_), Some(FailureCause::NoLeader))
@@ -379,7 +364,7 @@ impl Call {
             if !is_transient(&status) && !is_refusal {
                 return Err(self.with_outcome(status));
             }
-            if self.kind == Kind::Wait && began.elapsed() >= SERVED_WAIT_MIN {
+            if self.kind == Resume::Wait && began.elapsed() >= SERVED_WAIT_MIN {
                 interrupted = Instant::now();
             }
             let goes_on = self.fail(&status);
@@ -401,12 +386,12 @@ impl Call {
 
     /// Passes a chunk of the response on. Returns an error if it shows that the attempt has failed.
     fn respond(&mut self, chunk: Bytes) -> Option<Status> {
-        if self.kind == Kind::KeepAlive {
+        if self.kind == Resume::KeepAlive {
             // Only a leader renews a lease.
             self.stalled_at = None;
         }
         // The limit on a request's size bounds the responses of the other calls.
-        let held_bytes_max = if self.kind == Kind::Watch { HELD_BYTES_MAX } else { usize::MAX };
+        let held_bytes_max = if self.kind == Resume::Watch { HELD_BYTES_MAX } else { usize::MAX };
         (!self.requests.respond(&mut self.responses, chunk, held_bytes_max)).then(refused)
     }
 

@@ -14,6 +14,7 @@ use pontoon_node::Node;
 use pontoon_node::internal::{Condition, ReplicaHealth};
 use pontoon_proto::etcdserverpb::TxnRequest;
 use pontoon_proto::etcdserverpb::request_op::Request as Operation;
+use pontoon_proto::framing::{message_bytes, payload};
 use pontoon_proto::metadata::FENCED;
 use pontoon_raft_core::types::StoreId;
 use pontoon_transport::internal::{is_unanswered, probe};
@@ -21,7 +22,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::access::grant::{PREFIX_BYTES, message_bytes};
+use crate::protocol::methods::{GrpcMethod, Repeat};
 
 /// The interval at which a slow call checks the health of its replica.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,24 +32,6 @@ const WRITE_DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 pub(super) const WRITE_CUT_OFF_WAIT_MAX: Duration = Duration::from_millis(600);
 /// An error that comes later is retried only if another replica can serve. Otherwise that one would wait as long for a leader.
 pub(super) const RETRIED_ERROR_AGE_MAX: Duration = Duration::from_secs(3);
-
-const READS: [&str; 15] = [
-    "/etcdserverpb.KV/Range",
-    "/etcdserverpb.Lease/LeaseTimeToLive",
-    "/etcdserverpb.Lease/LeaseLeases",
-    "/etcdserverpb.Cluster/MemberList",
-    "/etcdserverpb.Maintenance/Status",
-    "/etcdserverpb.Maintenance/Hash",
-    "/etcdserverpb.Maintenance/HashKV",
-    "/etcdserverpb.Auth/AuthStatus",
-    "/etcdserverpb.Auth/UserGet",
-    "/etcdserverpb.Auth/UserList",
-    "/etcdserverpb.Auth/RoleGet",
-    "/etcdserverpb.Auth/RoleList",
-    "/v3electionpb.Election/Leader",
-    "/pontoon.v1.Admin/ReadLog",
-    "/pontoon.v1.Admin/DescribeLog",
-];
 
 fn only_reads(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|operation| match &operation.request {
@@ -61,13 +44,16 @@ fn only_reads(txn: &TxnRequest) -> bool {
 /// Returns whether the bytes are one complete message with a transaction that writes nothing.
 fn is_reading_txn(bytes: &[u8]) -> bool {
     message_bytes(bytes) == Some(bytes.len())
-        && bytes[0] == 0
-        && TxnRequest::decode(&bytes[PREFIX_BYTES..]).is_ok_and(|txn| only_reads(&txn))
+        && payload(bytes).is_some_and(|txn| TxnRequest::decode(txn).is_ok_and(|txn| only_reads(&txn)))
 }
 
 /// Returns whether the call changes nothing. It decodes a transaction, so only slow and failed calls ask.
-pub(super) fn is_read(path: &str, message: impl FnOnce() -> Bytes) -> bool {
-    READS.contains(&path) || (path == "/etcdserverpb.KV/Txn" && is_reading_txn(&message()))
+pub(super) fn is_read(method: &GrpcMethod, message: impl FnOnce() -> Bytes) -> bool {
+    match method.repeat {
+        Repeat::Never => false,
+        Repeat::Always => true,
+        Repeat::IfReadOnly => is_reading_txn(&message()),
+    }
 }
 
 /// Returns the error of a response, if another replica of the keyspace may not have it.

@@ -25,11 +25,10 @@ use crate::access::callers::{Caller, hops};
 use crate::access::forwarded_grant::{renew, required_revision};
 use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::private_keyspaces::Admitted;
-use crate::access::recheck::is_long_lived;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::{Account, Pools, SMALL_BYTES};
 use crate::protocol::deadline::TIMEOUT;
-use crate::protocol::methods;
+use crate::protocol::methods::{self, Queueing, Trait};
 
 /// The parts of a store that send calls to other stores.
 #[derive(Clone, Debug)]
@@ -72,11 +71,12 @@ pub(super) async fn forward(
     upstream: Upstream,
     request: Request<Body>,
 ) -> Response<Body> {
+    let is_unary = methods::of(&request).is_unary();
     // Set no limit on the size of messages here, because the upstream store checks it.
     let (mut head, mut body) =
         ReceivingLayer::new(Arc::clone(&shared.pools), usize::MAX).wrap(request).into_parts();
-    let (path, rejected) = (head.uri.path(), body.watch_failure());
-    let request = ForwardedRequest::new(Body::new(body), methods::is_unary(path));
+    let rejected = body.watch_failure();
+    let request = ForwardedRequest::new(Body::new(body), is_unary);
     let timeout = head.headers.remove(TIMEOUT);
     let head = Request::from_parts(head, ());
     upstream
@@ -98,9 +98,7 @@ impl Upstream {
         if let Some(dialled) = dialled.and_then(|dialled| HeaderValue::from_str(&dialled).ok()) {
             headers.insert(DIALLED, dialled);
         }
-        if request.uri().path() == "/etcdserverpb.Maintenance/Snapshot"
-            && !headers.contains_key(SNAPSHOT_FORMAT)
-        {
+        if methods::of(request).has(Trait::Snapshot) && !headers.contains_key(SNAPSHOT_FORMAT) {
             // The default format depends on whether the client sent keyspace metadata. The next store cannot tell, because this
             // store adds that metadata to every forwarded request.
             let format =
@@ -138,7 +136,7 @@ impl Upstream {
             let sent = self.try_each(dispatcher, call, renewed.as_deref().unwrap_or(encoded), rejected).await;
             // A `Lock` or `Campaign` may have joined its queue, so `resume.rs` continues it.
             let required = sent.as_ref().err().and_then(required_revision);
-            let Some(revision) = required.filter(|_| !is_long_lived(call.head.uri().path())) else {
+            let Some(revision) = required.filter(|_| !methods::of(call.head).is_long_lived()) else {
                 return sent;
             };
             renew(call.head.extensions(), revision)
@@ -156,9 +154,9 @@ impl Upstream {
         encoded: &EncodedHead,
         rejected: Option<&OnceLock<Status>>,
     ) -> Result<FastPathResponse, Status> {
-        let path = head.uri().path();
         let (began, is_unary, mut failure) = (Instant::now(), request.is_unary(), None);
-        let (is_read, rejected) = (|| unary::is_read(path, || request.bytes()), || rejected?.get().cloned());
+        let (is_read, rejected) =
+            (|| unary::is_read(methods::of(head), || request.bytes()), || rejected?.get().cloned());
         let health = |store| dispatcher.health(&self.name, store);
         for (tried, &store) in self.stores.iter().enumerate() {
             let (connection, slot) = match dispatcher.channels.reserve(store, Traffic::Bulk) {
@@ -201,8 +199,8 @@ impl Upstream {
                         may_leave && is_worthwhile() && (unary::is_not_executed(error) || is_read())
                     });
                     let Some(error) = error else {
-                        let response = match path {
-                            "/etcdserverpb.KV/Range" => response
+                        let response = match methods::of(head).queueing {
+                            Some(Queueing::Range) => response
                                 .map(|body| Body::new(ForwardedList::new(body, account.response_charge()))),
                             _ => response,
                         };

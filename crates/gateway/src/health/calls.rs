@@ -35,13 +35,14 @@ const CODE_NAMES: [&str; CODES] = [
 ];
 
 fn labels(method: &GrpcMethod) -> [(&'static str, &str); 3] {
-    let kind = match (method.streams_requests, method.streams_responses) {
+    let kind = match (method.streams_requests(), method.streams_responses()) {
         (false, false) => "unary",
         (true, false) => "client_stream",
         (false, true) => "server_stream",
         (true, true) => "bidi_stream",
     };
-    [("grpc_type", kind), ("grpc_service", &method.service), ("grpc_method", &method.name)]
+    let (service, name) = method.names();
+    [("grpc_type", kind), ("grpc_service", service), ("grpc_method", name)]
 }
 
 pub(super) fn encode_counts(encoder: &mut DescriptorEncoder<'_>, counters: &Counters) -> Result<(), Error> {

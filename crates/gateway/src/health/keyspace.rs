@@ -28,6 +28,7 @@ use tower::ServiceExt as _;
 use super::OPENMETRICS;
 use super::calls::{encode_counts, encode_latencies};
 use crate::access::private_keyspaces::Admitted;
+use crate::protocol::methods::Queueing;
 use crate::telemetry::calls::{Calls, Counters};
 
 #[derive(Debug)]
@@ -78,8 +79,9 @@ impl KeyspaceEndpoint {
 
 /// Returns the number of writes that ended as unavailable or timed out. Every transaction counts as a write.
 fn failed_writes(counters: &Counters) -> u64 {
-    const WRITES: [&str; 6] = ["Put", "DeleteRange", "Txn", "Compact", "LeaseGrant", "LeaseRevoke"];
-    let writes = counters.each().filter(|(method, _)| WRITES.contains(&method.name.as_str()));
+    let writes = counters
+        .each()
+        .filter(|(method, _)| matches!(method.queueing, Some(Queueing::Write | Queueing::Txn)));
     let failed = writes.flat_map(|(_, counters)| {
         [Code::Unavailable, Code::DeadlineExceeded].map(|code| counters.handled[code as usize].load(Relaxed))
     });

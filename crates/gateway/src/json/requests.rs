@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use pontoon_kv::{EtcdError, outcome};
+use pontoon_proto::framing::{PREFIX_BYTES, prefix};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -84,16 +85,15 @@ impl ObjectEnd {
 
 /// Encodes JSON as one gRPC message: a compression flag, the length and the protobuf bytes.
 fn frame(call: &Call, text: &[u8], ops_max: usize) -> Result<Bytes, Status> {
-    const PREFIX_BYTES: usize = 5;
     let mut out = Vec::with_capacity(PREFIX_BYTES + text.len());
     out.resize(PREFIX_BYTES, 0);
     parse::message(&SCHEMA, call.request, text, ops_max, &mut out).map_err(|error| match error {
         ParseError::TooManyOps => EtcdError::TooManyOps.status(),
         ParseError::Invalid { .. } => Status::invalid_argument(error.to_string()),
     })?;
-    let length = u32::try_from(out.len() - PREFIX_BYTES)
-        .map_err(|_| Status::invalid_argument("the request exceeds 4 GiB"))?;
-    out[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+    let prefix = prefix(out.len() - PREFIX_BYTES)
+        .ok_or_else(|| Status::invalid_argument("the request exceeds 4 GiB"))?;
+    out[..PREFIX_BYTES].copy_from_slice(&prefix);
     Ok(out.into())
 }
 

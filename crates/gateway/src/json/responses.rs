@@ -8,6 +8,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use http::Extensions;
 use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::outcome;
+use pontoon_proto::framing::{PREFIX_BYTES, payload_bytes};
 use tonic::Status;
 
 use super::schema::{Call, SCHEMA};
@@ -23,8 +24,6 @@ pub(super) struct Messages<B> {
     /// time, so its own charge does not cover them.
     charge: Option<Charge>,
 }
-
-const PREFIX_BYTES: usize = 5;
 
 /// A stream's message up to this size is assembled without a charge.
 const UNCHARGED_BYTES: usize = 256 << 10;
@@ -44,7 +43,7 @@ where
     }
 
     fn next_length(&self) -> Option<usize> {
-        Some(self.buffered.get(1..PREFIX_BYTES)?.try_into().map(u32::from_be_bytes).ok()? as usize)
+        self.buffered.first_chunk().copied().map(payload_bytes)
     }
 
     fn next_complete(&mut self) -> Option<Bytes> {

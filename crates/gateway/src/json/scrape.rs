@@ -10,7 +10,8 @@ use tower::Service;
 
 use super::responses::JsonBody;
 use super::{errors, failure, metadata, wrong_method};
-use crate::protocol::{GATEWAY_METADATA, SCRAPE_CALL, SCRAPE_METADATA};
+use crate::protocol::methods::SCRAPE_CALL;
+use crate::protocol::{GATEWAY_METADATA, SCRAPE_METADATA};
 
 const PATH: &str = "/metrics/keyspace";
 

@@ -45,11 +45,6 @@ pub(crate) fn is_not_served<B>(response: &Response<B>) -> bool {
     [FENCED, NOT_SERVED].iter().any(|key| response.headers().contains_key(*key))
 }
 
-/// Returns whether clients resume this stream by themselves.
-pub(super) fn is_resumable(path: &str) -> bool {
-    matches!(path, "/etcdserverpb.Watch/Watch" | "/etcdserverpb.Lease/LeaseKeepAlive")
-}
-
 impl Dismissal {
     pub(super) fn new(remote: Option<SocketAddr>) -> Self {
         Self { remote, ..Self::default() }
@@ -101,7 +96,7 @@ impl Dismissal {
         }
     }
 
-    /// Ends a [resumable](is_resumable) stream when the connection is sent away.
+    /// Ends a stream that its client resumes, when the connection is sent away.
     pub(super) fn end_with_connection(&self, response: Response<Body>) -> Response<Body> {
         let status =
             || Status::unavailable("pontoon: this store is closing the connection; resume on a new one");

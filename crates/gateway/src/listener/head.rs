@@ -11,24 +11,20 @@ use tonic::Status;
 use tracing::Span;
 
 use crate::access::guard::Decision;
-use crate::access::recheck::is_long_lived;
 use crate::admission::slots::Demand;
-use crate::protocol::methods::{self, GrpcMethod};
+use crate::protocol::methods::GrpcMethod;
 use crate::protocol::take_compression;
-use crate::tenancy::{Call, work_class};
+use crate::tenancy::work_class;
 
 /// A request's headers, without those that differ from call to call, and all that follows from them.
 pub(super) struct Head {
     pub(super) request: Request<()>,
-    pub(super) method: Option<&'static GrpcMethod>,
+    pub(super) method: &'static GrpcMethod,
     /// The span of the log lines of a call without a trace id.
     pub(super) span: Span,
     pub(super) is_compressed: bool,
-    pub(super) is_long_lived: bool,
     pub(super) demand: Demand,
     pub(super) class: Result<Class, Box<Status>>,
-    /// The kind of call, if it passes the fair queue. It then has one request message.
-    pub(super) queued: Option<Call>,
     /// The kind of call, if the KV service decodes it without tonic.
     pub(super) small: Option<SmallCall>,
     /// The guard's latest decision, if further calls may reuse it.
@@ -44,7 +40,11 @@ pub(super) struct Authorized {
 
 impl Head {
     /// `bound` is the keyspace that the listener is bound to.
-    pub(super) fn new(mut request: Request<()>, bound: Option<&BoundKeyspace>) -> Self {
+    pub(super) fn new(
+        method: &'static GrpcMethod,
+        mut request: Request<()>,
+        bound: Option<&BoundKeyspace>,
+    ) -> Self {
         note_authority(&mut request);
         if let Some(bound) = bound {
             request.extensions_mut().insert(bound.clone());
@@ -52,13 +52,11 @@ impl Head {
         let is_compressed = take_compression(&mut request);
         let path = request.uri().path();
         Self {
-            method: methods::at(path),
+            method,
             span: tracing::debug_span!("request", path),
             is_compressed,
-            is_long_lived: is_long_lived(path),
             demand: Demand::of(&request),
             class: work_class::class(request.headers()).map_err(Box::new),
-            queued: Call::of(&request),
             small: SmallCall::of(&request),
             authorized: Mutex::default(),
             request,

@@ -19,12 +19,13 @@ use tower::{Service, ServiceExt as _};
 use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::admission::sending::{send, unless_aborted};
 use crate::admission::{self, Account, Charge, Pools, Tenant};
-use crate::listener::dismissal::{Dismissal, is_resumable};
+use crate::listener::dismissal::Dismissal;
 use crate::listener::head;
 use crate::listener::open_connections::OpenConnections;
 use crate::listener::pipeline::{OWN_HEADERS, Own, Pipeline, RequestBody};
 use crate::listener::stream_queue::{QueueSlot, StreamQueue};
 use crate::protocol::is_grpc;
+use crate::protocol::methods::{self, Trait};
 
 /// The number of distinct header lists that a connection caches: a client's, and a tunnel, which carries many clients' calls.
 const CLIENT_HEADS_MAX: usize = 8;
@@ -134,20 +135,6 @@ impl Budget for SharedBudget {
     }
 }
 
-/// Returns whether a call needs so little CPU that it can run on the connection's task. That includes `Range`
-/// and `Txn`, because the service moves their long reads to another thread.
-fn is_small(path: &str) -> bool {
-    matches!(
-        path,
-        "/etcdserverpb.KV/Put"
-            | "/etcdserverpb.KV/Range"
-            | "/etcdserverpb.KV/Txn"
-            | "/etcdserverpb.KV/DeleteRange"
-            | "/etcdserverpb.Lease/LeaseGrant"
-            | "/etcdserverpb.Lease/LeaseRevoke"
-    )
-}
-
 impl Handler for Client {
     type Head = Head;
 
@@ -161,9 +148,10 @@ impl Handler for Client {
         if let Some((open, dialled)) = self.state.open.as_ref().zip(request.uri().authority()) {
             self.dismissal.is_movable.get_or_init(|| open.is_shared(dialled));
         }
-        let (is_small, is_resumable) = (is_small(request.uri().path()), is_resumable(request.uri().path()));
+        let method = methods::attach(&mut request);
+        let (is_small, is_resumable) = (method.has(Trait::Inline), method.is_resumed_by_clients());
         let parsed = match self.state.pipeline.as_ref().filter(|_| is_grpc(request.headers())) {
-            Some(pipeline) => Parsed::Grpc(Arc::clone(pipeline), Box::new(pipeline.head(request))),
+            Some(pipeline) => Parsed::Grpc(Arc::clone(pipeline), Box::new(pipeline.head(method, request))),
             None => Parsed::Other(Box::new(request)),
         };
         Head { parsed, is_small, is_resumable }

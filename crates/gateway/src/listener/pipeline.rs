@@ -40,13 +40,14 @@ use crate::admission::slots::{Admission, assign_tenant, hold};
 use crate::admission::{Account, Charge};
 use crate::forward::{Forwarder, Route};
 use crate::protocol::deadline::{self, TIMEOUT, time_left};
+use crate::protocol::methods::{self, GrpcMethod, Queueing};
 use crate::protocol::{inflated, violation};
 use crate::telemetry::calls::{self, observe};
 use crate::telemetry::latency::RequestTimes;
 use crate::telemetry::traces::{PARENT, Parent, Traces};
 use crate::tenancy::bill::Bill;
 use crate::tenancy::rate_limits::Meter;
-use crate::tenancy::{Admitter, Call, FairQueue};
+use crate::tenancy::{Admitter, FairQueue};
 
 pub(super) type Services = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
@@ -180,19 +181,19 @@ fn http(response: Response<Body>) -> FastPathResponse {
 }
 
 impl Pipeline {
-    pub(super) fn head(&self, mut request: Request<()>) -> Head {
-        if request.uri().path().starts_with("/pontoon.v1.") {
+    pub(super) fn head(&self, method: &'static GrpcMethod, mut request: Request<()>) -> Head {
+        if method.api.is_for_operators() {
             let limiter = self.forwarder.limiter().clone();
             request.extensions_mut().insert(Admitter { queue: self.queue.clone(), limiter });
         }
-        Head::new(request, self.bound.as_ref())
+        Head::new(method, request, self.bound.as_ref())
     }
 
     /// Serves one call, within the [scope](crate::admission::scope) of its `account`.
     pub(super) async fn serve(&self, head: &Head, account: &Arc<Account>, own: Own) -> Finished {
         let (limit, mut slots) = (own.timeout.as_ref().and_then(time_left), None);
-        let counted = (self.accounting.as_ref().zip(head.method))
-            .map(|(it, method)| it.times.calls.begin(method, head.request.headers(), account, limit));
+        let counted = (self.accounting.as_ref().filter(|_| head.method.is_listed()))
+            .map(|it| it.times.calls.begin(head.method, head.request.headers(), account, limit));
         let response = match violation(&head.request, own.timeout.as_ref()) {
             Some(refusal) => http(refusal),
             None => {
@@ -220,12 +221,16 @@ impl Pipeline {
         let mut _timer = None;
         if let Some(Accounting { admission, times, traces, .. }) = &self.accounting {
             *slots = Some(admission.take(account, head.demand, || self.guard.origin(&head.request))?);
-            _timer = times.begin(&head.request, traces.as_ref().map(|traces| (traces, parent)));
+            _timer = times.begin(
+                head.method,
+                head.request.headers(),
+                traces.as_ref().map(|traces| (traces, parent)),
+            );
         }
         let class = *head.class.as_ref().map_err(|status| Status::clone(status))?;
         // Pinned, so that the large future is not moved into those that wrap it.
         let served = pin!(self.authorize_and_route(head, account, own, limit, slots));
-        let is_stream = head.method.is_some_and(|method| method.streams_responses);
+        let is_stream = head.method.streams_responses();
         deadline::enforce(limit, is_stream, pontoon_node::with_class(class, served)).await
     }
 
@@ -238,7 +243,7 @@ impl Pipeline {
         slots: &mut Option<Charge>,
     ) -> Result<FastPathResponse, Status> {
         if head.is_compressed {
-            let body = inflated(head.request.uri().path(), own.body.into_body(), &self.receiving);
+            let body = inflated(head.method, own.body.into_body(), &self.receiving);
             own.body = RequestBody::Other(body);
         }
         let known = head.authorized().clone().filter(|known| self.guard.holds(&known.decision));
@@ -278,13 +283,14 @@ impl Pipeline {
         if !route.is_settled() {
             route = Box::pin(self.forwarder.settle(route, request)).await;
         }
-        let route = match (route, head.queued) {
+        let route = match (route, head.method.queueing) {
             (Route::Local(Some(FoundKeyspace(keyspace))), Some(call)) => {
                 return self.serve_queued(head, &authorized, keyspace, call, own, limit).await;
             }
             (route, _) => route,
         };
-        if let (Route::Remote(upstream), Some(_), false) = (&route, head.queued, head.is_long_lived)
+        if let (Route::Remote(upstream), Some(_), false) =
+            (&route, head.method.queueing, head.method.is_long_lived())
             && let Some(message) = own.body.take_message()
         {
             authorized.decision.confirm()?;
@@ -313,7 +319,7 @@ impl Pipeline {
         head: &Head,
         Authorized { decision, .. }: &Authorized,
         keyspace: Arc<Keyspace>,
-        call: Call,
+        call: Queueing,
         mut own: Own,
         limit: Option<Duration>,
     ) -> Result<FastPathResponse, Status> {
@@ -347,7 +353,7 @@ impl Pipeline {
                 Own { timeout: timeout.clone(), headers: headers.clone(), abort, body }.into_request(request);
             request.extensions_mut().insert(FoundKeyspace(keyspace));
             let Ok(response) = Box::pin(self.services.clone().oneshot(request)).await;
-            Ok(http(match head.is_long_lived.then(|| decision.grant()).flatten() {
+            Ok(http(match head.method.is_long_lived().then(|| decision.grant()).flatten() {
                 Some(grant) => response.map(|body| grant.check_responses(body)),
                 None => response,
             }))
@@ -403,8 +409,9 @@ impl Service<Request<Body>> for PipelineService {
             body: RequestBody::Other(body),
         };
         Box::pin(async move {
-            let (head, account) =
-                (pipeline.head(Request::from_parts(parts, ())), pipeline.forwarder.account());
+            let mut request = Request::from_parts(parts, ());
+            let method = methods::attach(&mut request);
+            let (head, account) = (pipeline.head(method, request), pipeline.forwarder.account());
             Ok(pipeline.serve(&head, &account, own).await.into_http())
         })
     }

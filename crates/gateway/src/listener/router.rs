@@ -17,6 +17,7 @@ use tower::Service;
 use crate::admission::{Account, Charge, Pool};
 use crate::health::KeyspaceEndpoint;
 use crate::protocol::is_scrape;
+use crate::protocol::methods::{self, Api, Resume};
 use crate::telemetry::outcomes::Outcome;
 
 /// The services of a listener: KV, and all others.
@@ -26,10 +27,6 @@ pub(crate) struct InnerRouter {
     pub(crate) others: Routes,
     pub(crate) watchers: Arc<Pool>,
     pub(crate) metrics: Arc<KeyspaceEndpoint>,
-}
-
-fn is_for_keys<B>(request: &Request<B>) -> bool {
-    request.uri().path().starts_with("/etcdserverpb.KV/")
 }
 
 impl InnerRouter {
@@ -67,13 +64,14 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        if is_for_keys(&request) {
+        let method = methods::of(&request);
+        if method.api == Api::Keys {
             Either::Left(self.keys.call(request.map(Body::new)))
         } else if is_scrape(&request) {
             let response = Arc::clone(&self.metrics).scrape(self.others.clone(), request.map(Body::new));
             Either::Left(Box::pin(async { Ok(response.await.unwrap_or_else(Status::into_http)) }))
         } else {
-            if request.uri().path() == "/etcdserverpb.Watch/Watch" {
+            if method.resumption == Some(Resume::Watch) {
                 request.extensions_mut().insert(self.watcher_share());
             }
             Either::Right(self.others.call(request))

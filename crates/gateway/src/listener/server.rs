@@ -31,7 +31,6 @@ use crate::access::audit::Auditor;
 use crate::access::browsers::Browsers;
 use crate::access::guard::Guard;
 use crate::access::private_keyspaces::Admitted;
-use crate::access::rights::METRICS;
 use crate::access::without_admin::WithoutAdmin;
 use crate::admission::Pools;
 use crate::admission::receiving::ReceivingLayer;
@@ -51,6 +50,7 @@ use crate::listener::pipeline::{Accounting, Pipeline, PipelineService, Services}
 use crate::listener::router::InnerRouter;
 use crate::listener::stage::Stages;
 use crate::listener::tunnels::Tunnels;
+use crate::protocol::methods::METRICS;
 use crate::telemetry::latency::RequestTimes;
 use crate::telemetry::traces::Traces;
 use crate::tenancy::FairQueue;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use pontoon_raft_core::types::GroupId;
 use tonic::{Code, Status};
 
 use crate::admission::Account;
-use crate::protocol::methods::{self, GrpcMethod};
+use crate::protocol::methods::{self, GrpcMethod, Metric};
 use crate::sender::Sender;
 use crate::telemetry::outcomes::{Outcome, Outcomes};
 use crate::telemetry::symptoms::Experience;
@@ -32,37 +32,6 @@ const UNSCRAPED_MAX: Duration = Duration::from_secs(3600);
 /// A unary call that its client cancels after this long counts as timed out, because clients cancel at their own deadline. A
 /// deadline that expires sooner is the client's mistake.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
-
-/// The way in which a method counts in its keyspace's [`Outcomes`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Read,
-    Write,
-    Login,
-    Other,
-    /// A stream, or a call that waits for another client. Its deadline and its cancellation are not failures.
-    Unbounded,
-    /// The method is not one of etcd's.
-    Uncounted,
-}
-
-/// The kind of each method, by its index.
-static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
-    let kind = |method: &GrpcMethod| match (method.service.as_str(), method.name.as_str()) {
-        (service, _) if service.starts_with("pontoon.") || service.starts_with("grpc.") => Kind::Uncounted,
-        _ if is_stream(method) => Kind::Unbounded,
-        (_, "Lock" | "Campaign") => Kind::Unbounded,
-        (_, "Range") => Kind::Read,
-        (_, "Put" | "Txn" | "DeleteRange") => Kind::Write,
-        (_, "Authenticate") => Kind::Login,
-        _ => Kind::Other,
-    };
-    methods::all().iter().map(kind).collect()
-});
-
-fn is_stream(method: &GrpcMethod) -> bool {
-    method.streams_requests || method.streams_responses
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct MethodCounters {
@@ -217,9 +186,9 @@ impl Call {
     /// Also counts the call for `keyspace`.
     fn assign(&mut self, keyspace: GroupId) {
         (self.keyspace, self.subject) = (Some(keyspace), Some(keyspace));
-        self.counters = match is_stream(self.method) {
-            true => self.calls.count_stream(keyspace, self.method, true),
-            false => self.calls.scraped(keyspace),
+        self.counters = match self.method.is_unary() {
+            true => self.calls.scraped(keyspace),
+            false => self.calls.count_stream(keyspace, self.method, true),
         };
         if let Some(counters) = &self.counters {
             counters.of(self.method).started.fetch_add(1, Relaxed);
@@ -237,13 +206,13 @@ impl Call {
 
     /// Counts an outcome of the call, unless the store that has forwarded the call counts it.
     fn record(&self, outcome: Outcome, at: Instant) {
-        if self.is_forwarded || KINDS[self.method.index] == Kind::Uncounted {
+        if self.is_forwarded || self.method.metric == Metric::Uncounted {
             return;
         }
         // Any caller can mark its calls as probes, so that must not hide guessed passwords.
         if !self.is_probe || outcome == Outcome::Failed(FailureCause::Login) {
             self.calls.outcomes.record(self.subject, &self.sender, outcome, at);
-            if matches!(KINDS[self.method.index], Kind::Read | Kind::Write)
+            if matches!(self.method.metric, Metric::Read | Metric::Write)
                 && self.keyspace.is_some()
                 && !self.is_excused
             {
@@ -256,8 +225,8 @@ impl Call {
 
     /// Returns the outcome of a call that has ended; `None` if the end says nothing about the keyspace's health.
     fn outcome(&self, took: Duration) -> Option<Outcome> {
-        match (self.cause.map(|cause| self.sender.cause.unwrap_or(cause)), KINDS[self.method.index]) {
-            (None | Some(FailureCause::Timeout), Kind::Unbounded) => None,
+        match (self.cause.map(|cause| self.sender.cause.unwrap_or(cause)), self.method.metric) {
+            (None | Some(FailureCause::Timeout), Metric::Unbounded) => None,
             (Some(FailureCause::Timeout), _) if took < TIMEOUT_MIN && self.code == Code::DeadlineExceeded => {
                 Some(Outcome::Failed(FailureCause::Deadline))
             }
@@ -269,9 +238,9 @@ impl Call {
                 .time_limit
                 .filter(|limit| took >= *limit)
                 .map(|_| Outcome::Failed(FailureCause::Deadline)),
-            (None, Kind::Read) => Some(Outcome::Read(took)),
-            (None, Kind::Write) => Some(Outcome::Write(took)),
-            (None, Kind::Login) => Some(Outcome::Login),
+            (None, Metric::Read) => Some(Outcome::Read(took)),
+            (None, Metric::Write) => Some(Outcome::Write(took)),
+            (None, Metric::Login) => Some(Outcome::Login),
             (None, _) => Some(Outcome::Other),
         }
     }
@@ -291,7 +260,7 @@ impl Call {
             code => matches!(code, Code::Unknown | Code::Aborted | Code::DataLoss),
         };
         if is_fault_of_store {
-            let GrpcMethod { service, name, .. } = self.method;
+            let (service, name) = self.method.names();
             tracing::error!(code = ?self.code, latency = ?self.began.elapsed(), "{service}/{name} failed: {}", status.message());
         }
     }
@@ -317,12 +286,12 @@ impl Drop for Call {
         if let Some(outcome) = self.outcome(took) {
             self.record(outcome, now);
         }
-        if let Some(keyspace) = self.keyspace.filter(|_| is_stream(self.method)) {
+        if let Some(keyspace) = self.keyspace.filter(|_| !self.method.is_unary()) {
             self.counters = self.calls.count_stream(keyspace, self.method, false);
         }
         if let Some(counters) = self.counters.as_ref().map(|counters| counters.of(self.method)) {
             counters.handled[self.code as usize].fetch_add(1, Relaxed);
-            if !is_stream(self.method) {
+            if self.method.is_unary() {
                 counters.latency.get_or_init(Box::default).record(took);
             }
         }
@@ -335,7 +304,7 @@ pub(crate) fn observe<B>(mut call: Option<Call>, response: Response<B>) -> Respo
         call.assign_by_account();
     }
     Call::end_by(&mut call, response.headers());
-    if let Some(call) = call.as_ref().filter(|call| KINDS[call.method.index] == Kind::Unbounded) {
+    if let Some(call) = call.as_ref().filter(|call| call.method.metric == Metric::Unbounded) {
         call.record(Outcome::Other, Instant::now());
     }
     response.map(|body| Observed { body, call })

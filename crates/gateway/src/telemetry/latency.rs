@@ -3,16 +3,16 @@
 //! Streams are excluded, and so are calls that wait for another client by design, such as `Lock`. A forwarded request is
 //! counted on the store that forwarded it.
 
-use std::array;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use http::{HeaderMap, Request};
+use http::HeaderMap;
 use pontoon_flow::{Class, PerClass};
 use pontoon_measure::{Histogram, Times};
 use pontoon_proto::metadata::{CLASS, FORWARDED};
 
 use crate::admission::Pools;
+use crate::protocol::methods::{self, GrpcMethod, Metric};
 use crate::telemetry::calls::Calls;
 use crate::telemetry::traces::{Parent, Traces};
 use crate::tenancy::FairQueue;
@@ -37,46 +37,26 @@ pub struct Method {
     pub effect: Effect,
 }
 
-const fn method(name: &'static str, effect: Effect) -> Method {
-    Method { name, effect }
+impl From<&GrpcMethod> for Method {
+    fn from(method: &GrpcMethod) -> Self {
+        let effect = match method.metric {
+            Metric::Write => Effect::Write,
+            Metric::Read => Effect::Read,
+            _ => Effect::Other,
+        };
+        Self { name: method.names().1, effect }
+    }
 }
 
-/// The timed methods. `slot` maps a path to an index into this table.
-const METHODS: [Method; 11] = [
-    method("Put", Effect::Write),
-    method("Range", Effect::Read),
-    method("Txn", Effect::Write),
-    method("DeleteRange", Effect::Write),
-    method("Compact", Effect::Other),
-    method("LeaseGrant", Effect::Other),
-    method("LeaseRevoke", Effect::Other),
-    method("LeaseTimeToLive", Effect::Other),
-    method("LeaseLeases", Effect::Other),
-    method("Authenticate", Effect::Other),
-    method("MemberList", Effect::Other),
-];
-
-fn slot(path: &str) -> Option<usize> {
-    Some(match path.strip_prefix("/etcdserverpb.")? {
-        "KV/Put" => 0,
-        "KV/Range" => 1,
-        "KV/Txn" => 2,
-        "KV/DeleteRange" => 3,
-        "KV/Compact" => 4,
-        "Lease/LeaseGrant" => 5,
-        "Lease/LeaseRevoke" => 6,
-        "Lease/LeaseTimeToLive" => 7,
-        "Lease/LeaseLeases" => 8,
-        "Auth/Authenticate" => 9,
-        "Cluster/MemberList" => 10,
-        _ => return None,
-    })
+/// Returns the timed methods, in the order of their histograms.
+fn timed() -> impl Iterator<Item = Method> {
+    methods::all().iter().filter(|method| method.histogram.is_some()).map(Method::from)
 }
 
 /// The latencies and counts of one store's requests, and the fair queue in which the requests wait. Clones share them.
 #[derive(Clone, Debug)]
 pub struct RequestTimes {
-    by_method: Arc<[PerClass<Histogram>; METHODS.len()]>,
+    by_method: Arc<[PerClass<Histogram>]>,
     queue: FairQueue,
     pub(crate) calls: Arc<Calls>,
     pub(crate) accounts: Arc<pontoon_kv::internal::Accounts>,
@@ -95,7 +75,7 @@ impl RequestTimes {
     #[must_use]
     pub fn with_fair_queue(queue: FairQueue) -> Self {
         Self {
-            by_method: Arc::new(array::from_fn(|_| PerClass::default())),
+            by_method: timed().map(|_| PerClass::default()).collect(),
             queue,
             calls: Arc::default(),
             accounts: Arc::default(),
@@ -116,7 +96,7 @@ impl RequestTimes {
 
     /// Returns the latencies of each method and class that has had a request.
     pub fn each(&self) -> impl Iterator<Item = (Method, Class, Times)> {
-        let all = METHODS.into_iter().zip(&*self.by_method).flat_map(|(method, times)| {
+        let all = timed().zip(&*self.by_method).flat_map(|(method, times)| {
             Class::ALL.into_iter().map(move |class| (method, class, times.get(class).times()))
         });
         all.filter(|(_, _, times)| times.count() > 0)
@@ -140,11 +120,12 @@ impl RequestTimes {
     /// `span` has the exporter of its span, and the client's trace context.
     pub(crate) fn begin<'a>(
         &'a self,
-        request: &Request<()>,
+        method: &'static GrpcMethod,
+        headers: &HeaderMap,
         span: Option<(&'a Traces, Option<Parent>)>,
     ) -> Option<Running<'a>> {
-        let slot = slot(request.uri().path()).filter(|_| !request.headers().contains_key(FORWARDED))?;
-        Some(Running { times: self, slot, class: class(request.headers()), began: Instant::now(), span })
+        let slot = method.histogram.filter(|_| !headers.contains_key(FORWARDED))?;
+        Some(Running { times: self, method, slot, class: class(headers), began: Instant::now(), span })
     }
 }
 
@@ -152,6 +133,7 @@ impl RequestTimes {
 #[derive(Debug)]
 pub(crate) struct Running<'a> {
     times: &'a RequestTimes,
+    method: &'static GrpcMethod,
     slot: usize,
     class: Class,
     began: Instant,
@@ -163,7 +145,7 @@ impl Drop for Running<'_> {
         let took = self.began.elapsed();
         self.times.by_method[self.slot].get(self.class).record(took);
         if let Some((traces, parent)) = &self.span {
-            traces.export(METHODS[self.slot].name, *parent, took);
+            traces.export(self.method.names().1, *parent, took);
         }
     }
 }
@@ -176,12 +158,11 @@ mod tests {
     fn requests_are_counted_once_by_method_and_class_and_streams_are_not() {
         let times = RequestTimes::default();
         let ask = |path: &str, header: Option<(&'static str, &'static str)>| {
-            let mut request = Request::new(());
-            *request.uri_mut() = path.parse().expect("a path");
+            let mut headers = HeaderMap::new();
             if let Some((name, value)) = header {
-                request.headers_mut().insert(name, value.parse().expect("a value"));
+                headers.insert(name, value.parse().expect("a value"));
             }
-            drop(times.begin(&request, None));
+            drop(times.begin(methods::at(path), &headers, None));
         };
         ask("/etcdserverpb.KV/Put", None);
         ask("/etcdserverpb.KV/Put", Some((CLASS, "elastic")));
@@ -200,20 +181,9 @@ mod tests {
     #[test]
     fn a_cancelled_request_is_counted() {
         let times = RequestTimes::default();
-        let mut request = Request::new(());
-        *request.uri_mut() = "/etcdserverpb.KV/Txn".parse().expect("a path");
-        let running = times.begin(&request, None);
+        let running = times.begin(methods::at("/etcdserverpb.KV/Txn"), &HeaderMap::new(), None);
         assert_eq!(times.of(Effect::Write).count(), 0);
         drop(running);
         assert_eq!(times.of(Effect::Write).count(), 1);
-    }
-
-    #[test]
-    fn every_timed_method_has_a_path() {
-        let services = ["KV", "Lease", "Auth", "Cluster"];
-        for (at, method) in METHODS.iter().enumerate() {
-            let paths = services.map(|service| format!("/etcdserverpb.{service}/{}", method.name));
-            assert!(paths.iter().any(|path| slot(path) == Some(at)), "{}", method.name);
-        }
     }
 }

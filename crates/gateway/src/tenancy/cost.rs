@@ -1,17 +1,16 @@
 //! Classifies requests for the fair queue.
-//!
-//! Calls that are not listed here never queue: watches and their progress notifications, lease renewals, `Status` and the rest of
-//! the maintenance, cluster, auth and admin APIs, and locks and elections, which wait for other clients. `admitter.rs` queues
-//! the calls to logs.
 
 use bytes::Bytes;
-use http::{HeaderMap, Request};
+use http::HeaderMap;
 use pontoon_flow::fair::{COST_MAX, Kind, LIGHT_COST};
 use pontoon_flow::{Class, LARGE_BYTES};
 use pontoon_kv::internal::{Account, write_price};
 use pontoon_proto::etcdserverpb::RangeRequest;
+use pontoon_proto::framing::PREFIX_BYTES;
 use pontoon_proto::metadata::CLASS;
 use prost::Message as _;
+
+use crate::protocol::methods::Queueing;
 
 /// The unit of cost is the price of a small write in the tenants' accounts.
 const UNIT_PRICE: u64 = write_price(0, 0);
@@ -19,19 +18,6 @@ const UNIT_PRICE: u64 = write_price(0, 0);
 /// tenant's requests in flight cost less than `LIGHT_COST` in total. With this cost, at most one scan per
 /// tenant bypasses the queue at a time.
 const SCAN_COST: usize = LIGHT_COST as usize;
-/// The gRPC message prefix: a compression flag and a length.
-const PREFIX_BYTES: usize = 5;
-
-/// A call that passes the fair queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Call {
-    Range,
-    Txn,
-    /// A call that is always scheduled as a write, such as `Put` or `LeaseGrant`.
-    Write,
-    /// A call that is always scheduled as a scan (a large read), such as `RangeStream`.
-    Scan,
-}
 
 /// The parts of a `TxnRequest` that determine its kind and cost. Decoding skips the rest, including nested transactions.
 #[derive(prost::Message)]
@@ -48,24 +34,7 @@ struct OpOutline {
     range: Option<Box<RangeRequest>>,
 }
 
-impl Call {
-    /// Returns the call that `request` makes, or `None` if that call never queues.
-    pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
-        if request.uri().path().starts_with(pontoon_proto::keyspace::PATH_PREFIX) {
-            return Some(Self::Scan);
-        }
-        let call = match request.uri().path().strip_prefix("/etcdserverpb.")? {
-            "KV/Range" => Self::Range,
-            "KV/Txn" => Self::Txn,
-            "KV/Put" | "KV/DeleteRange" | "KV/Compact" | "Lease/LeaseGrant" | "Lease/LeaseRevoke" => {
-                Self::Write
-            }
-            "KV/RangeStream" | "Lease/LeaseLeases" => Self::Scan,
-            _ => return None,
-        };
-        Some(call)
-    }
-
+impl Queueing {
     /// Returns the kind and cost of a request, given its `message` with the gRPC prefix. A message that cannot be decoded is
     /// charged by its size; the service reports the error.
     pub(super) fn classify(self, message: &Bytes) -> (Kind, u32) {
@@ -167,38 +136,22 @@ mod tests {
     }
 
     #[test]
-    fn renewals_watches_status_and_locks_never_queue() {
-        let call = |path| Call::of(&Request::builder().uri(path).body(()).expect("a path"));
-        for path in [
-            "/etcdserverpb.Lease/LeaseKeepAlive",
-            "/etcdserverpb.Watch/Watch",
-            "/etcdserverpb.Maintenance/Status",
-            "/grpc.health.v1.Health/Check",
-            "/v3lockpb.Lock/Lock",
-            "/readyz",
-        ] {
-            assert_eq!(call(path), None, "{path}");
-        }
-        assert_eq!(call("/etcdserverpb.Lease/LeaseGrant"), Some(Call::Write));
-    }
-
-    #[test]
     fn requests_are_classified_by_their_messages() {
         let (get, write) = (Op::RequestRange(range("k", "", false)), Op::RequestPut(put(10)));
         let cases = [
-            (Call::Write, framed(&put(1024)), Kind::Write, 1),
-            (Call::Write, framed(&put(4096)), Kind::Write, 3),
-            (Call::Write, framed(&put(20_000)), Kind::Write, COST_MAX),
-            (Call::Write, framed(&put(1 << 20)), Kind::LargeWrite, COST_MAX),
-            (Call::Range, framed(&range("k", "", false)), Kind::Read, 1),
-            (Call::Range, framed(&range("k", "", true)), Kind::LocalRead, 1),
-            (Call::Range, framed(&range("health", "", false)), Kind::Probe, 1),
-            (Call::Range, framed(&range("/registry/health", "", false)), Kind::Probe, 1),
-            (Call::Range, framed(&range("health", "z", false)), Kind::Scan, 4),
-            (Call::Txn, txn(vec![write.clone()], vec![get.clone()]), Kind::Write, 1),
-            (Call::Txn, txn(vec![write; 128], vec![]), Kind::Write, 6),
-            (Call::Txn, txn(vec![get], vec![]), Kind::Read, 1),
-            (Call::Txn, txn(vec![Op::RequestRange(range("a", "z", true))], vec![]), Kind::Scan, 4),
+            (Queueing::Write, framed(&put(1024)), Kind::Write, 1),
+            (Queueing::Write, framed(&put(4096)), Kind::Write, 3),
+            (Queueing::Write, framed(&put(20_000)), Kind::Write, COST_MAX),
+            (Queueing::Write, framed(&put(1 << 20)), Kind::LargeWrite, COST_MAX),
+            (Queueing::Range, framed(&range("k", "", false)), Kind::Read, 1),
+            (Queueing::Range, framed(&range("k", "", true)), Kind::LocalRead, 1),
+            (Queueing::Range, framed(&range("health", "", false)), Kind::Probe, 1),
+            (Queueing::Range, framed(&range("/registry/health", "", false)), Kind::Probe, 1),
+            (Queueing::Range, framed(&range("health", "z", false)), Kind::Scan, 4),
+            (Queueing::Txn, txn(vec![write.clone()], vec![get.clone()]), Kind::Write, 1),
+            (Queueing::Txn, txn(vec![write; 128], vec![]), Kind::Write, 6),
+            (Queueing::Txn, txn(vec![get], vec![]), Kind::Read, 1),
+            (Queueing::Txn, txn(vec![Op::RequestRange(range("a", "z", true))], vec![]), Kind::Scan, 4),
         ];
         for (at, (call, message, kind, cost)) in cases.into_iter().enumerate() {
             assert_eq!(call.classify(&message), (kind, cost), "case {at}");
@@ -209,8 +162,8 @@ mod tests {
     fn malformed_and_compressed_messages_are_charged_too() {
         for message in [&[][..], &[0, 0], &[0, 0, 0, 0, 1, 255], &[1, 0, 0, 0, 0]] {
             let message = Bytes::copy_from_slice(message);
-            assert_eq!(Call::Range.classify(&message), (Kind::Scan, 4));
-            assert_eq!(Call::Txn.classify(&message), (Kind::Write, 1));
+            assert_eq!(Queueing::Range.classify(&message), (Kind::Scan, 4));
+            assert_eq!(Queueing::Txn.classify(&message), (Kind::Write, 1));
         }
     }
 
@@ -232,7 +185,7 @@ mod tests {
 
     #[test]
     fn only_writes_bypass_the_queue_as_elastic() {
-        let request = |class| Request::builder().header(CLASS, class).body(()).expect("a header");
+        let request = |class| http::Request::builder().header(CLASS, class).body(()).expect("a header");
         assert!(is_elastic_write(request("elastic").headers(), Kind::Write));
         assert!(!is_elastic_write(request("elastic").headers(), Kind::Scan));
         assert!(!is_elastic_write(request("regular").headers(), Kind::Write));

@@ -18,8 +18,10 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::cost::{Call, consequences, is_elastic_write};
+use super::cost::{consequences, is_elastic_write};
 use super::waits::Waits;
+
+use crate::protocol::methods::Queueing;
 
 /// A request that has queued for this long is rejected. It is the default timeout of `etcdctl`.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -106,7 +108,7 @@ impl FairQueue {
     pub(crate) async fn admit(
         &self,
         keyspace: &Keyspace,
-        call: Call,
+        call: Queueing,
         head: &Request<()>,
         message: &Bytes,
         time_limit: Option<Duration>,

@@ -15,20 +15,15 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::access::callers::Caller;
-use crate::protocol::{is_diagnosis, is_scrape};
+use crate::protocol::is_scrape;
+use crate::protocol::methods::{self, Api, Trait};
 use crate::tenancy::distributed_limits::DistributedLimiter;
-
-/// The lease calls that a store forwards to the leader. They are exempt from rate limits there, because the
-/// forwarding store has already counted them. A client that poses as a store can evade the limits only for
-/// these two calls.
-const BETWEEN_STORES: [&str; 2] =
-    ["/etcdserverpb.Lease/LeaseKeepAlive", "/etcdserverpb.Lease/LeaseTimeToLive"];
 
 /// Returns whether the request is an operator's restore, import or diagnosis. The tenant's limits do not apply
 /// to such administrative work.
 fn is_administrative<B>(request: &Request<B>) -> bool {
-    let (caller, path) = (request.extensions().get::<Caller>(), request.uri().path());
-    (path.starts_with("/pontoon.v1.Restore/") || is_diagnosis(path))
+    let (caller, method) = (request.extensions().get::<Caller>(), methods::of(request));
+    (method.api == Api::Restore || method.is_diagnosis())
         && caller.is_some_and(|caller| matches!(caller.role, OperatorRole::Operator | OperatorRole::Admin))
 }
 
@@ -52,7 +47,7 @@ impl Meter {
             return Ok(Self(None));
         };
         limiter.activate(keyspace, &limited);
-        if BETWEEN_STORES.contains(&request.uri().path()) && request.headers().contains_key(AS_LEADER) {
+        if methods::of(request).has(Trait::PassedToLeader) && request.headers().contains_key(AS_LEADER) {
             return Ok(Self(Some(limited)));
         }
         if limited.limits().connections.is_some()

@@ -18,6 +18,7 @@ use http::{Extensions, HeaderMap};
 use http_body::{Body as _, Frame};
 use pontoon_proto::etcdserverpb::kv_server::KvServer;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
+use pontoon_proto::framing::{PREFIX_BYTES, message_bytes, prefix};
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Response, Status};
@@ -30,9 +31,6 @@ use crate::keyspace::FoundKeyspace;
 use crate::mvcc::list;
 use crate::mvcc::state::Keyspace;
 use crate::nesting::{self, Undecodable};
-
-/// The gRPC message prefix: a compression flag and a length.
-const PREFIX_BYTES: usize = 5;
 
 /// `etcdserverpb.KV` with a fast path for small calls.
 pub struct FastPathKv<C> {
@@ -84,7 +82,7 @@ impl SmallCall {
     /// Whether these bytes are one message with its prefix.
     #[must_use]
     pub fn is_one_message(received: &[u8]) -> bool {
-        end(received) == Some(received.len())
+        message_bytes(received) == Some(received.len())
     }
 
     /// Reads a body to its end, and returns its first message with the prefix, or fewer bytes if it is truncated.
@@ -219,19 +217,13 @@ async fn read(mut body: Body) -> Result<Bytes, Status> {
         if received.is_empty() {
             // Keep the first data frame without copying it. It nearly always holds the whole gRPC message.
             received = data;
-        } else if end(&received).is_none_or(|end| received.len() < end) {
+        } else if message_bytes(&received).is_none_or(|end| received.len() < end) {
             let mut longer = received.try_into_mut().unwrap_or_else(|received| BytesMut::from(&received[..]));
             longer.extend_from_slice(&data);
             received = longer.freeze();
         }
     }
     Ok(received)
-}
-
-/// The end offset of the first gRPC message in a request body, if its length prefix has arrived.
-fn end(received: &[u8]) -> Option<usize> {
-    let [_, length @ ..] = received.first_chunk::<PREFIX_BYTES>()?;
-    Some(PREFIX_BYTES + u32::from_be_bytes(*length) as usize)
 }
 
 /// Decodes the gRPC message in a request body, if it is complete and uncompressed.
@@ -242,21 +234,20 @@ fn message<M: Message + Default>(received: &Bytes) -> Option<M> {
 /// Returns the gRPC message in a request body without its length prefix, if it is complete and not
 /// compressed.
 fn payload(received: &Bytes) -> Option<Bytes> {
-    let end = end(received).filter(|end| received[0] == 0 && *end <= received.len())?;
+    let end = message_bytes(received).filter(|end| received[0] == 0 && *end <= received.len())?;
     Some(received.slice(PREFIX_BYTES..end))
 }
 
 fn answer<M: Message>(answered: Response<M>) -> Result<FastPathResponse, Status> {
     let (metadata, message, extensions) = answered.into_parts();
     let length = message.encoded_len();
-    let prefix = u32::try_from(length).map_err(|_| {
+    let prefix = prefix(length).ok_or_else(|| {
         Status::resource_exhausted(
             "pontoon: a response must be smaller than 4 GiB; request less data at a time",
         )
     })?;
     let mut data = Vec::with_capacity(PREFIX_BYTES + length);
-    data.put_u8(0);
-    data.put_u32(prefix);
+    data.put_slice(&prefix);
     message.encode_raw(&mut data);
     Ok(if metadata.is_empty() && extensions.is_empty() {
         FastPathResponse::Message(data.into())

@@ -15,6 +15,7 @@ use futures_util::future::{MapOk, TryFutureExt as _};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::HeaderMap;
 use http_body::Frame;
+use pontoon_proto::framing::{PREFIX_BYTES, prefix};
 use prost::Message;
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -25,9 +26,6 @@ use super::success;
 
 /// Messages that are ready together share one chunk of the body, until it has this size.
 const CHUNK_BYTES: usize = 32 << 10;
-
-/// The gRPC message prefix: a compression flag and a length.
-const PREFIX_BYTES: usize = 5;
 
 type Messages<M> = BoxStream<'static, Result<M, Status>>;
 
@@ -138,10 +136,9 @@ fn encode(part: &Part<impl Message>, owed_bytes: &mut usize, chunk: &mut Vec<u8>
     let length = part.message.encoded_len();
     chunk.reserve(PREFIX_BYTES + length);
     if *owed_bytes == 0 {
-        let prefix = u32::try_from(length + part.following_bytes)
-            .map_err(|_| Status::resource_exhausted("pontoon: a response must be smaller than 4 GiB"))?;
-        chunk.put_u8(0);
-        chunk.put_u32(prefix);
+        let prefix = prefix(length + part.following_bytes)
+            .ok_or_else(|| Status::resource_exhausted("pontoon: a response must be smaller than 4 GiB"))?;
+        chunk.put_slice(&prefix);
     } else {
         assert_eq!(*owed_bytes, length + part.following_bytes, "the parts add up to the announced length");
     }

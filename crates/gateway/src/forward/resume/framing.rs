@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::{Buf as _, Bytes};
+use pontoon_proto::framing::{PREFIX_BYTES, message_bytes, payload, prefix};
 use prost::Message;
-
-use crate::access::grant::{PREFIX_BYTES, message_bytes};
 
 /// A message that is too large to hold is inspected once this much of it has arrived.
 const HEAD_BYTES: usize = 128;
@@ -26,17 +25,11 @@ pub(super) fn decode<M: Message + Default>(message: &[u8]) -> Option<M> {
     M::decode(payload(message)?).ok()
 }
 
-/// Strips a message's gRPC prefix. Returns `None` if the message is compressed.
-pub(super) fn payload(message: &[u8]) -> Option<&[u8]> {
-    message.get(PREFIX_BYTES..).filter(|_| message[0] == 0)
-}
-
 /// Encodes a message with its gRPC prefix.
 pub(super) fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(length).expect("a request is limited to a few megabytes"));
+    bytes.extend_from_slice(&prefix(length).expect("a request is limited to a few megabytes"));
     message.encode_raw(&mut bytes);
     bytes.into()
 }

@@ -12,13 +12,13 @@ use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use pontoon_proto::framing::{message_bytes, payload};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-use super::framing::{Verdict, decode, encode, payload};
+use super::framing::{Verdict, decode, encode};
 use super::progress::{Progress, Resumption};
 use super::replay::{Replay, Unfinished};
-use crate::access::grant::message_bytes;
 
 /// The field number of `WatchResponse::events`. A store encodes all other fields before it.
 const EVENTS_TAG: u32 = 11;
