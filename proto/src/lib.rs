@@ -6,7 +6,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod codec;
-mod derived;
 pub mod framing;
 pub mod metadata;
 mod unary;

@@ -70,10 +70,6 @@ pub const AS_LEADER: &str = "pontoon-as-leader";
 /// In a request that one store forwards to another: the address that the client dialled.
 pub const DIALLED: &str = "pontoon-dialled";
 
-/// In a request that a store of release 0.2 forwards: the etcd user named by the client's certificate, signed
-/// by the forwarding store.
-pub const VOUCHED: &str = "pontoon-vouched";
-
 /// In a `Maintenance.Snapshot` request: the snapshot's format, [`SNAPSHOT_FORMAT_ETCD`] or
 /// [`SNAPSHOT_FORMAT_PONTOON`]. The default is Pontoon's format if the request has the [`KEYSPACE`] key, and
 /// etcd's otherwise.
@@ -84,10 +80,6 @@ pub const SNAPSHOT_FORMAT_ETCD: &str = "etcd";
 
 /// The format that Pontoon's stores send to each other.
 pub const SNAPSHOT_FORMAT_PONTOON: &str = "pontoon";
-
-/// In a request that a store of release 0.2 forwards: the admin API user (operator) that sent it, signed by the
-/// forwarding store.
-pub const OPERATOR: &str = "pontoon-operator";
 
 /// In a `Keyspaces.CreateMany` request: allows keyspaces whose replica count exceeds the cluster's number of stores.
 pub const ALLOW_FEWER_STORES: &str = "pontoon-allow-fewer-stores";

@@ -52,7 +52,7 @@ impl Connections for ConnectionsService {
             )));
         }
         request.get_mut().store = format!("{:016x}", store.store);
-        admin.relay.pass_on(&mut request).await;
+        admin.relay.pass_on(&mut request);
         let shed = ConnectionsClient::new(admin.channel_to(store.store)?).shed_connections(request).await;
         shed.map_err(|status| match status.code() {
             Code::Unimplemented => Status::failed_precondition(format!(

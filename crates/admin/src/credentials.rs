@@ -128,7 +128,7 @@ impl Credentials for AdminService {
         if let Some(batch) = batch {
             operators::access_result(self.change_all(batch).await?)?;
         }
-        let records_shards = Some(self.node.require(&self.registry(), ClusterVersion::V0_4).is_ok());
+        let records_shards = Some(self.registry().version() >= ClusterVersion::OLDEST);
         Ok(Response::new(api::AddCertificatesResponse { records_shards }))
     }
 

@@ -70,7 +70,7 @@ fn mismatch(request: &api::EraseRequest, name: &str, is_log: bool) -> Option<Sta
 
 impl AdminService {
     async fn has_backup(&self) -> Result<bool, Status> {
-        let request = self.relay.own(api::HealthRequest { backups_only: true, ..Default::default() }).await;
+        let request = self.relay.own(api::HealthRequest { backups_only: true, ..Default::default() });
         Ok(self.health(request).await?.into_inner().reports.iter().any(|report| !report.backups.is_empty()))
     }
 

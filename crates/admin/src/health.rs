@@ -276,7 +276,7 @@ impl AdminService {
         let mut client = client.max_decoding_message_size(DEBUG_BYTES_MAX);
         let timeout = if query.debug || query.readiness { SLOW_REPORT_TIMEOUT } else { REPORT_TIMEOUT };
         let (began, asked_at) = (Instant::now(), now_ms());
-        let query = self.relay.own(query.clone()).await;
+        let query = self.relay.own(query.clone());
         match tokio::time::timeout(timeout, client.health(query)).await {
             Err(_) => Err(silent(format!("no answer within {timeout:?}"))),
             Ok(Err(refused)) => Err(silent(cause(&refused))),
@@ -590,13 +590,9 @@ impl AdminService {
             let registry = self.registry();
             let reason = |record| pontoon_node::internal::why_it_leads(&self.node, &registry, record);
             replica.leader_reason = registry.group(group).map(reason).unwrap_or_default();
-            let is_backed_up = |keyspace: &Arc<Keyspace>| {
-                !self.backups(WorkKind::Archive).is_empty()
-                    && (keyspace.unfinished_restore().is_none()
-                        || self.node.require(&registry, ClusterVersion::V0_4).is_ok())
-            };
+            let is_backed_up = !self.backups(WorkKind::Archive).is_empty();
             replica.backup_revision =
-                self.directory.keyspace(group).filter(is_backed_up).map(|it| it.backed_up());
+                self.directory.keyspace(group).filter(|_| is_backed_up).map(|it| it.backed_up());
         }
         Some(replica)
     }

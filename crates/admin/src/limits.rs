@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use pontoon_kv::{Demand, Tenant};
-use pontoon_node::meta::KeyspaceChange;
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::limits_server::Limits;
@@ -26,27 +25,6 @@ fn usage(tenant: &impl Tenant, storage_bytes: u64, leases: usize) -> api::Keyspa
 
 #[tonic::async_trait]
 impl Limits for AdminService {
-    async fn create_within(
-        &self,
-        request: Request<api::CreateWithinRequest>,
-    ) -> Result<Response<api::CreateKeyspaceResponse>, Status> {
-        let api::CreateWithinRequest { name, replicas, limits } = request.into_inner();
-        let record = self.create(api::NewKeyspace { name, replicas, limits, ..Default::default() }).await?;
-        Ok(Response::new(api::CreateKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
-    }
-
-    async fn set_limits(
-        &self,
-        request: Request<api::SetLimitsRequest>,
-    ) -> Result<Response<api::SetLimitsResponse>, Status> {
-        let deadline = pontoon_kv::pending::deadline(&request);
-        let (_, caller, api::SetLimitsRequest { name, change }) = request.into_parts();
-        let change = KeyspaceChange { limits: change, ..KeyspaceChange::default() };
-        let record = self.update(&caller, &name, |_| Ok(change.clone())).await?;
-        let record = self.until_updated(record.id(), &change, deadline).await?;
-        Ok(Response::new(api::SetLimitsResponse { limits: Some(record.limits.unwrap_or_default()) }))
-    }
-
     async fn get_limits(
         &self,
         mut request: Request<api::GetLimitsRequest>,

@@ -197,7 +197,7 @@ impl AdminService {
         match self.route_to_log(&record, request) {
             Ok(LogRoute::Here(log)) => Ok(LogLocation::Here(log)),
             Ok(LogRoute::Elsewhere(stores)) => {
-                self.relay.pass_on(request).await;
+                self.relay.pass_on(request);
                 Ok(LogLocation::Elsewhere(self.relay.log_channel(&self.dialer, &self.node, name, stores)))
             }
             Err(refusal) => self.opened_log(record.id()).await.map(LogLocation::Here).ok_or(refusal),

@@ -1,4 +1,4 @@
-//! `pontoon.v1.Placement`: keyspace settings, drains, and whether a store may stop.
+//! `pontoon.v1.Placement`: drains, and whether a store may stop.
 
 use pontoon_cluster::internal::wait_until;
 use pontoon_cluster::maintenance::{Stop, Verdict, check_stop};
@@ -7,7 +7,7 @@ use pontoon_kv::pending;
 use pontoon_node::internal::reported_leads;
 use pontoon_node::meta::internal::Wait;
 use pontoon_node::meta::meta_command::{Change, DrainStore};
-use pontoon_node::meta::{KeyspaceChange, Observed, Registry, movable_replicas};
+use pontoon_node::meta::{Observed, Registry, movable_replicas};
 use pontoon_proto::v1::placement_server::Placement;
 use pontoon_proto::v1::{self as api};
 use tonic::{Request, Response, Status};
@@ -66,19 +66,6 @@ fn sole_voter(registry: &Registry, store: u64) -> u64 {
 
 #[tonic::async_trait]
 impl Placement for AdminService {
-    async fn set_keyspace(
-        &self,
-        request: Request<api::SetKeyspaceRequest>,
-    ) -> Result<Response<api::SetKeyspaceResponse>, Status> {
-        let deadline = pending::deadline(&request);
-        let (_, caller, settings) = request.into_parts();
-        let name = settings.name.clone();
-        let change = KeyspaceChange { settings: Some(settings), ..KeyspaceChange::default() };
-        let record = self.update(&caller, &name, |_| Ok(change.clone())).await?;
-        let record = self.until_updated(record.id(), &change, deadline).await?;
-        Ok(Response::new(api::SetKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
-    }
-
     async fn drain_store(
         &self,
         request: Request<api::DrainStoreRequest>,

@@ -79,9 +79,8 @@ impl AdminService {
 
     /// Returns whether the revision and the term of the keyspace `group` are at least those of `other`.
     async fn has_reached(&self, group: u64, other: u64) -> bool {
-        let position = async |id| {
-            self.keyspace_position(self.relay.own(api::DescribePositionRequest { id }).await).await
-        };
+        let position =
+            async |id| self.keyspace_position(self.relay.own(api::DescribePositionRequest { id })).await;
         match (position(group).await, position(other).await) {
             (Ok(own), Ok(other)) => {
                 other.is_current && own.revision >= other.revision && own.term >= other.term
@@ -109,7 +108,7 @@ impl AdminService {
 
     /// Returns `None` if the keyspace has never served a client.
     async fn name_position(&self, group: u64, names: Vec<String>) -> Option<NamePosition> {
-        let request = self.relay.own(api::DescribePositionRequest { id: group }).await;
+        let request = self.relay.own(api::DescribePositionRequest { id: group });
         // A keyspace that has lost its replicas must still be deletable.
         let api::DescribePositionResponse { revision, term, is_current, is_incoming, has_left, passed_floor } =
             self.keyspace_position(request).await.unwrap_or_default();

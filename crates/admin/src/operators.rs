@@ -2,8 +2,7 @@
 //! each role's permissions.
 
 use pontoon_node::meta::{
-    AUDIT_NAME, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name,
-    meta_command,
+    AUDIT_NAME, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name, meta_command,
 };
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::operators_server::Operators;
@@ -186,25 +185,5 @@ impl Operators for AdminService {
         let revoke = meta_command::RevokeToken { id, locks_out: lock_out, at_ms: self.time_ms() };
         self.change_operators(meta_command::Change::RevokeToken(revoke)).await?;
         Ok(Response::new(api::RevokeTokenResponse { operator: operator.unwrap_or_default() }))
-    }
-
-    async fn create_closed_keyspace(
-        &self,
-        request: Request<api::CreateClosedKeyspaceRequest>,
-    ) -> Result<Response<api::CreateClosedKeyspaceResponse>, Status> {
-        let api::CreateClosedKeyspaceRequest { name, replicas } = request.into_inner();
-        let record =
-            self.create(api::NewKeyspace { name, replicas, closed: true, ..Default::default() }).await?;
-        Ok(Response::new(api::CreateClosedKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
-    }
-
-    async fn close_keyspace(
-        &self,
-        request: Request<api::CloseKeyspaceRequest>,
-    ) -> Result<Response<api::CloseKeyspaceResponse>, Status> {
-        let (_, caller, api::CloseKeyspaceRequest { name, open }) = request.into_parts();
-        let change = KeyspaceChange { closed: Some(!open), ..KeyspaceChange::default() };
-        self.update(&caller, &name, |_| Ok(change)).await?;
-        Ok(Response::new(api::CloseKeyspaceResponse {}))
     }
 }

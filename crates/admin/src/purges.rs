@@ -46,8 +46,8 @@ impl AdminService {
             if !self.node.transport().is_linked(store.id()) {
                 return Err(Status::unavailable("no link"));
             }
-            let mut request = self.relay.own(ListPurgesRequest { groups: groups.to_vec() }).await;
-            self.relay.pass_on(&mut request).await;
+            let mut request = self.relay.own(ListPurgesRequest { groups: groups.to_vec() });
+            self.relay.pass_on(&mut request);
             PurgesClient::new(self.channel_to(store.store)?).list_purges(request).await
         };
         let reason = match tokio::time::timeout(REMOTE_TIMEOUT, ask).await {

@@ -79,7 +79,7 @@ impl AdminService {
         request: &mut Request<T>,
     ) -> Result<StoreChannel, Status> {
         let channel = self.channel_to(self.reached_voters(record, request)?[0].0)?;
-        self.relay.pass_on(request).await;
+        self.relay.pass_on(request);
         Ok(channel)
     }
 
@@ -112,7 +112,7 @@ impl AdminService {
                 return Err(Status::unavailable("leadership is moving; try again"));
             }
             (Some(leader), _) => {
-                self.relay.pass_on(request).await;
+                self.relay.pass_on(request);
                 self.channel_to(leader.0)?
             }
             (None, _) => return Ok(None),
@@ -161,9 +161,9 @@ impl AdminService {
     ) -> Option<Vec<(u64, Position)>> {
         let mut client = AdminClient::new(self.channel_to(store).ok()?).max_decoding_message_size(usize::MAX);
         let group = only.map(|record| record.name.clone()).unwrap_or_default();
-        let mut request = self.relay.own(api::StatusRequest { group }).await;
+        let mut request = self.relay.own(api::StatusRequest { group });
         // A store asks no others about a forwarded request.
-        self.relay.pass_on(&mut request).await;
+        self.relay.pass_on(&mut request);
         let view = match tokio::time::timeout(REMOTE_TIMEOUT, client.status(request)).await.ok()? {
             Ok(response) => response.into_inner().view?,
             // The replica is not open yet.

@@ -4,7 +4,7 @@ use pontoon_cluster::internal::change_batch;
 use pontoon_node::meta::internal::{Batch, Tenants, parent_name};
 use pontoon_node::meta::meta_command::Change;
 use pontoon_node::meta::{
-    ClusterVersion, DEFAULT_GROUP, GroupRecord, MetaReply, PutCertificates, Registry, Retirement,
+    ClusterVersion, DEFAULT_GROUP, GroupRecord, MetaReply, PutCertificates, Retirement,
 };
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_server::Admin as _;
@@ -31,27 +31,14 @@ impl AdminService {
             if let Some(refused) = protected {
                 return Ok(refused);
             }
-            if registry.version() >= ClusterVersion::V0_4 {
-                let effects = Effects::of(changes.iter().map(|(change, _)| *change), &registry);
-                let propose = async { registry_result(change_batch(&self.node, &batch).await) };
-                return self.put_in_force(effects, propose).await;
-            }
-            let trial = Registry::clone(&registry).apply(&batch.to_bytes());
-            if !trial.is_done() {
-                return Ok(trial);
-            }
+            let effects = Effects::of(changes.iter().map(|(change, _)| *change), &registry);
+            let propose = async { registry_result(change_batch(&self.node, &batch).await) };
+            return self.put_in_force(effects, propose).await;
         }
-        let mut result = MetaReply::default();
-        for (change, is_main) in changes {
-            let reply = self.change(change.clone()).await?;
-            if !Batch::continues_after(&reply, is_main) {
-                return Ok(reply);
-            }
-            if is_main {
-                result = reply;
-            }
+        match changes.first() {
+            Some((change, _)) => self.change((*change).clone()).await,
+            None => Ok(MetaReply::default()),
         }
-        Ok(result)
     }
 
     /// Deletes a group, permanently if there is no `retirement`. Returns the reply, and the shards that were deleted with it.
@@ -86,7 +73,7 @@ impl AdminService {
     async fn contents(&self, record: &GroupRecord) -> Result<Contents, Status> {
         // A new keyspace may not be open yet.
         self.wait_until_it_serves(&record.name, record.id()).await?;
-        let request = self.relay.own(api::DescribeKeyspaceRequest { name: record.name.clone() }).await;
+        let request = self.relay.own(api::DescribeKeyspaceRequest { name: record.name.clone() });
         let described = self.describe_keyspace(request).await?.into_inner();
         if described.revision == 0 || described.keyspace.is_none_or(|it| it.id != record.group) {
             return Err(Status::unavailable(format!("no replica of {} responds; try again", record.name)));
@@ -154,7 +141,8 @@ impl AdminService {
 
     /// Checks a request that sets `shard_of`. An empty `parent` removes the setting.
     pub(crate) fn check_shard_of(&self, name: &str, parent: &str) -> Result<(), Status> {
-        let finalized = self.node.require(&self.registry(), ClusterVersion::V0_4);
+        // The registry ignores the setting under an older cluster version.
+        let finalized = self.node.require(&self.registry(), ClusterVersion::OLDEST);
         finalized.map_err(|lacking| Status::failed_precondition(lacking.to_string()))?;
         if parent.is_empty() {
             return Ok(());

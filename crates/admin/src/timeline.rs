@@ -38,8 +38,8 @@ impl AdminService {
     async fn outbox_of(&self, store: &StoreRecord) -> Option<Vec<Event>> {
         let channel =
             self.channel_to(store.store).ok().filter(|_| self.node.transport().is_linked(store.id()))?;
-        let mut request = self.relay.own(ListEventsRequest::default()).await;
-        self.relay.pass_on(&mut request).await;
+        let mut request = self.relay.own(ListEventsRequest::default());
+        self.relay.pass_on(&mut request);
         let listed =
             tokio::time::timeout(REMOTE_TIMEOUT, TimelineClient::new(channel).list_events(request)).await;
         Some(listed.ok()?.ok()?.into_inner().events.into_iter().map(Event::from).collect())

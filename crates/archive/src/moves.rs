@@ -40,7 +40,7 @@ use transfer::Transfer;
 mod state;
 mod transfer;
 
-const NEEDS_ADMIN: &str = "a move needs an admin of both clusters, and stores of release 0.3 or later";
+const NEEDS_ADMIN: &str = "a move needs an admin of both clusters";
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A cluster that does not respond is retried for this time.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);

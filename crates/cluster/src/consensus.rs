@@ -9,10 +9,8 @@ use pontoon_kv::consensus::{
     Consensus, MemberChange, MemberChangeError, MemberInfo, MoveLeaderError, ReplicaStatus,
 };
 use pontoon_node::meta::internal::NameFloor;
-use pontoon_node::meta::{
-    ClusterVersion, DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, meta_command,
-};
-use pontoon_node::{Lacking, Node, ProposeError, ReadError};
+use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, meta_command};
+use pontoon_node::{Node, ProposeError, ReadError};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
 use pontoon_storage::Header;
 use pontoon_tls::ServerTls;
@@ -177,10 +175,6 @@ impl Consensus for NodeConsensus {
         let differs =
             self.registry.borrow().stores.get(&store.0).is_some_and(|it| it.peer_address != address);
         differs && observed(&self.node).alive.contains(&store.0)
-    }
-
-    fn require(&self, version: ClusterVersion) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), version)
     }
 
     fn restore_source(&self, group: GroupId) -> Option<u64> {

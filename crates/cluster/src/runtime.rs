@@ -77,9 +77,6 @@ pub struct Settings {
     pub site: Site,
     /// Whether leaders serve reads under a lease.
     pub lease_reads: bool,
-    /// Has no effect: leaders do not follow their clients.
-    #[doc(hidden)]
-    pub follow_clients: bool,
     /// The number of keyspaces above which idle ones stay dormant after the start.
     pub dormant_above: usize,
     /// The default retention of the keyspaces' history.
@@ -202,7 +199,7 @@ impl Runtime {
         // and backs off.
         reconciler.dial(&known);
         let this = Self {
-            positions: Positions::new(node.clone(), registry.clone(), header.cluster, None),
+            positions: Positions::new(node.clone(), registry.clone(), header.cluster),
             surveyor: Surveyor {
                 node: node.clone(),
                 cluster: header.cluster,
@@ -354,7 +351,6 @@ impl Runtime {
             registry: registry.clone(),
             directory: Arc::clone(&self.directory),
             cluster,
-            links: None,
             scrub_interval: settings.scrub_interval,
         };
         self.background(repairer.run());
@@ -374,14 +370,10 @@ impl Runtime {
             site: settings.site.clone(),
         };
         self.background(reporter.run());
+        self.background(pontoon_node::internal::finalize_oldest_version(node.clone(), registry.clone()));
         self.background(crate::maintenance::expire_permits(node.clone(), registry.clone()));
-        let comparer = Comparer {
-            node: node.clone(),
-            engine: engine.clone(),
-            registry: registry.clone(),
-            cluster,
-            links: None,
-        };
+        let comparer =
+            Comparer { node: node.clone(), engine: engine.clone(), registry: registry.clone(), cluster };
         self.spawn(comparer.run(stop.clone()));
         self.background(purges::erase_deleted(node.clone(), engine.clone(), registry.clone()));
         self.background(purges::delete_lost_log(self.data_dir.clone(), registry.clone()));

@@ -100,14 +100,7 @@ pub(crate) fn enforce_version(
     node: &Node,
     mut registry: watch::Receiver<Arc<Registry>>,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let (transport, known) = (node.transport().clone(), Arc::clone(&registry.borrow_and_update()));
-    let mut version = known.version();
-    if version == ClusterVersion::V0_2 && !known.has_only_run_this_release() {
-        tracing::warn!(
-            "the upgrade to 0.3 was never finalized, so its features are off; roll back no further than 0.3, and run `pontoon \
-             upgrade finalize` once all stores run this release"
-        );
-    }
+    let (transport, mut version) = (node.transport().clone(), registry.borrow_and_update().version());
     require_release(&transport, version as u32);
     async move {
         while version < ClusterVersion::LATEST && in_order(registry.changed()).await.is_ok() {

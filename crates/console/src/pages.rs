@@ -285,7 +285,7 @@ impl Site {
         };
         let mut request = tonic::Request::new(());
         request.extensions_mut().insert(self.identify(caller).await?.operator);
-        relay.pass_on(&mut request).await;
+        relay.pass_on(&mut request);
         Ok(rpc::with_parts(relay.channel(&parts.dialer, StoreId(store.store))?, request))
     }
 

@@ -174,7 +174,7 @@ impl Forwarder {
         S::Future: Send + 'static,
     {
         let shared = Arc::clone(&self.0);
-        let found = match (resume::prepare(&mut request, &shared), route) {
+        let found = match (resume::prepare(&mut request), route) {
             (Some(kind), Route::Local(Some(_)) | Route::Remote(_)) => {
                 return Box::pin(resume::serve(shared, resume::Local::new(inner), kind, request));
             }

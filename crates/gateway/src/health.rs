@@ -84,7 +84,7 @@ pub fn routes(
     metrics.register_collector(Box::new(calls::CallMetrics(Arc::clone(&measured.requests.calls))));
     let registry = measured.registry.clone();
     let cluster = node.log().header().map_or(0, |header| header.cluster);
-    let positions = Positions::new(node.clone(), registry.clone(), cluster, measured.tls.links.clone());
+    let positions = Positions::new(node.clone(), registry.clone(), cluster);
     let probes = probes::Probes {
         catch_up: CatchUp::new(node.clone(), exposure.registry()).with_dormant(positions),
         node: node.clone(),

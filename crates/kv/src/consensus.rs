@@ -4,9 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_node::Lacking;
 use pontoon_node::error::{ProposeError, ReadError};
-use pontoon_node::meta::ClusterVersion;
 use pontoon_node::meta::internal::NameFloor;
 use pontoon_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -119,12 +117,6 @@ pub trait Consensus: Send + Sync + 'static {
     /// Waits until everything that was acknowledged before the call is applied on this store.
     fn read_barrier(&self, group: GroupId) -> impl Future<Output = Result<LogIndex, ReadError>> + Send;
 
-    /// The services never call this: every replica applies its entries at once.
-    #[doc(hidden)]
-    fn catch_up(&self, _group: GroupId) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
-    }
-
     /// Returns the status of the group's replica on this store; `None` if there is none.
     fn status(&self, group: GroupId) -> Option<ReplicaStatus>;
 
@@ -173,14 +165,6 @@ pub trait Consensus: Send + Sync + 'static {
     /// `address`.
     fn advertises_other_address(&self, _store: StoreId, _address: &str) -> bool {
         false
-    }
-
-    /// Checks that the cluster version allows the commands and formats of `version`.
-    ///
-    /// # Errors
-    /// The upgrade is not finalized.
-    fn require(&self, _version: ClusterVersion) -> Result<(), Lacking> {
-        Ok(())
     }
 
     /// The id of the data from which a keyspace was, or is about to be, restored. Such a keyspace rejects clients while it

@@ -7,7 +7,7 @@
 //! - A leader renews leases without writing to the log, but it first *announces* each lease that it renews in its term
 //!   ([`LeaseNote`]). When the term ends, every replica restarts the TTLs of those leases, and keeps all other deadlines. An
 //!   abandoned lease therefore ends within twice its TTL, however often the leader changes, except in the following cases.
-//! - A leader that announces nothing may be of release 0.2, so all TTLs restart after its term. The same holds on a replica that
+//! - A leader that writes no note may have renewed leases without one, so all TTLs restart after its term. The same holds on a replica that
 //!   has loaded its state during the term. That replica learns the remaining times from the next leader's first note.
 //! - After a time without a leader, a lease has at least that much time left, up to its TTL. Its client, which may be backing
 //!   off, can then reconnect.
@@ -93,8 +93,6 @@ pub(crate) struct Leases {
     term: Term,
     /// Whether the leader of that term is known to announce all leases that it renews.
     is_tracked: bool,
-    /// The term in which this store has renewed a lease without announcing it.
-    untracked_term: Option<Term>,
     /// The time at which this store last proposed the first note of its term.
     first_note_at: Option<Instant>,
     /// The time since which no leader has been able to renew leases, as far as this store knows.
@@ -160,16 +158,10 @@ impl Leases {
         }
     }
 
-    /// Returns whether this leader announces its renewals. `may_announce` says whether all stores can apply notes. Once it has
-    /// renewed a lease without a note, the leader writes none for the rest of its term.
-    fn announces(&self, may_announce: bool) -> bool {
-        may_announce && self.leading.is_some() && self.untracked_term != self.leading
-    }
-
     /// Returns the first note of this leader's term, if it is time to propose that.
-    pub(crate) fn first_note(&mut self, may_announce: bool, now: Instant) -> Option<LeaseNote> {
+    pub(crate) fn first_note(&mut self, now: Instant) -> Option<LeaseNote> {
         let is_due = !self.is_tracked && self.first_note_at.is_none_or(|at| now >= at + RETRY_AFTER);
-        if !is_due || !self.announces(may_announce) {
+        if !is_due || self.leading.is_none() {
             return None;
         }
         self.first_note_at = Some(now);
@@ -182,16 +174,8 @@ impl Leases {
     }
 
     /// Returns the note that must be applied before this leader confirms the renewal of `ids`, if there is one.
-    pub(crate) fn note_for<'a>(
-        &mut self,
-        ids: impl Iterator<Item = &'a i64>,
-        may_announce: bool,
-    ) -> Option<LeaseNote> {
-        // An earlier note of this term shows that all stores can apply notes.
-        if !self.announces(may_announce || self.is_tracked || self.first_note_at.is_some()) {
-            self.untracked_term = self.leading.or(self.untracked_term);
-            return None;
-        }
+    pub(crate) fn note_for<'a>(&self, ids: impl Iterator<Item = &'a i64>) -> Option<LeaseNote> {
+        self.leading?;
         let is_new =
             |id: &i64| self.granted.get(id).is_some_and(|it| !it.is_announced && it.ending.is_none());
         let renewed: Vec<_> = ids.copied().filter(is_new).collect();

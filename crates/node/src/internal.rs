@@ -9,6 +9,7 @@ use crate::node::Node;
 pub use pontoon_transport::internal::Contact;
 
 pub use crate::elections::placement::{place_leaders, reported_leads, why_it_leads};
+pub use crate::node::oldest_version::finalize_oldest_version;
 pub use crate::peers::health::{HANGING_DISK_WAIT, StoreHealth, test_disk};
 pub use crate::peers::liveness::{alive_stores, connected_peers, peers_where};
 pub use crate::peers::outages::report_outages;

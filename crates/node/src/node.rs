@@ -8,6 +8,7 @@ mod failures;
 mod handshake;
 mod lazy_loading;
 mod membership;
+pub(crate) mod oldest_version;
 mod opening;
 mod start;
 mod stats;
@@ -162,7 +163,14 @@ impl Node {
     /// The upgrade to that version is not finalized.
     #[doc(hidden)]
     pub fn require(&self, registry: &Registry, version: ClusterVersion) -> Result<(), Lacking> {
-        if registry.version() < version { Err(Lacking::NotFinalized { version }) } else { Ok(()) }
+        if registry.version() >= version {
+            return Ok(());
+        }
+        // The oldest version needs no call, only every store's announcement.
+        Err(match registry.store_without(version).filter(|_| version <= ClusterVersion::OLDEST) {
+            Some(store) => Lacking::Unheard { name: store.name.clone() },
+            None => Lacking::NotFinalized { version },
+        })
     }
 
     /// Checks that every store in the registry supports all of these [features](pontoon_transport::FEATURES).

@@ -8,23 +8,6 @@ use bytes::Bytes;
 use pontoon_raft_core::types::{EntryId, LogIndex, Term};
 pub use pontoon_transport::snapshot_io::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink};
 
-/// Has no effect: every follower applies its entries at once, whether or not clients use it.
-#[doc(hidden)]
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct Demand {}
-
-impl Demand {
-    /// Does nothing.
-    pub fn note_use(&self) {}
-
-    /// Returns `false`.
-    #[must_use]
-    pub fn may_lag(&self) -> bool {
-        false
-    }
-}
-
 /// A committed entry.
 #[derive(Clone, Debug)]
 pub struct Committed {
@@ -207,12 +190,6 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn is_sync_premature(&self) -> bool {
         false
-    }
-
-    /// The node never calls this: every follower applies its entries at once.
-    #[doc(hidden)]
-    fn demand(&self) -> Option<std::sync::Arc<Demand>> {
-        None
     }
 
     /// Returns the files that the node scrubs for the meta group's state machine.

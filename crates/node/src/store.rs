@@ -9,7 +9,6 @@ mod builder;
 mod bulk;
 mod clients;
 mod compare;
-mod compat;
 mod entry;
 mod error;
 mod export;

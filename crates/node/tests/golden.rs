@@ -97,7 +97,7 @@ async fn the_groups_of_release_0_3_keep_their_versions_until_the_upgrade_is_fina
     // The entry with which that release finalizes one group.
     store.node().propose(groups[0].id(), Bytes::from_static(b"\x01\0\0\0PNSV")).await.unwrap();
     assert_eq!(join_all(groups.iter().map(|group| group.version())).await, [Ok(1), Ok(0)]);
-    assert_eq!(stored_version(dir.path()), ClusterVersion::V0_2, "a rollback is possible");
+    assert_eq!(stored_version(dir.path()), ClusterVersion::V0_4, "a rollback to 0.4 is possible");
 
     store.finalize_upgrade().await.unwrap();
     assert_eq!(join_all(groups.iter().map(|group| group.version())).await, [Ok(2), Ok(2)]);

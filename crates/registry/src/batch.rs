@@ -43,7 +43,7 @@ impl Batch {
     /// Returns whether the batch continues after this reply to one of its changes. It skips a shard that a concurrent request
     /// has deleted.
     #[must_use]
-    pub fn continues_after(reply: &MetaReply, is_main: bool) -> bool {
+    fn continues_after(reply: &MetaReply, is_main: bool) -> bool {
         reply.is_done() || (reply.missing && !is_main)
     }
 

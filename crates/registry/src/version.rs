@@ -34,7 +34,7 @@ const FEATURES_0_2: u64 = FEATURE_AUTHORS
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum ClusterVersion {
-    /// The version of every cluster that has not finalized an upgrade.
+    /// The version of a registry without a finalization.
     V0_2 = 2,
     /// Release 0.3.
     V0_3 = 3,
@@ -47,6 +47,10 @@ pub enum ClusterVersion {
 impl ClusterVersion {
     /// The version of this build.
     pub const LATEST: Self = Self::V0_5;
+
+    /// The version of the previous release. This build uses its formats and commands without asking, and raises an older
+    /// version to it as soon as all stores support it.
+    pub const OLDEST: Self = Self::V0_4;
 
     /// Returns the version with this minor number, if a command can finalize it.
     pub(super) fn finalized(minor: u32) -> Option<Self> {
@@ -142,6 +146,12 @@ impl ControlCommand {
     pub fn finalize() -> Self {
         Self { step: Some(Step::Finalize(ClusterVersion::LATEST as u32)) }
     }
+
+    /// Raises the cluster version to [`ClusterVersion::OLDEST`].
+    #[must_use]
+    pub fn finalize_oldest() -> Self {
+        Self { step: Some(Step::Finalize(ClusterVersion::OLDEST as u32)) }
+    }
 }
 
 #[cfg(test)]
@@ -192,7 +202,7 @@ mod tests {
 
     #[test]
     fn the_finalization_of_the_previous_release_still_applies_and_never_lowers_the_version() {
-        let previous = ControlCommand { step: Some(Step::Finalize(4)) }.to_bytes();
+        let previous = ControlCommand::finalize_oldest().to_bytes();
         let mut registry = cluster([OLD, FEATURES, OLD]);
         assert!(registry.apply(&previous).is_done());
         assert_eq!(registry.version(), ClusterVersion::V0_4);

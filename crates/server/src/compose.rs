@@ -509,7 +509,6 @@ fn settings(config: &Config, header: &Header, registry: &Registry, tls: &Tls) ->
         initial_cluster: config.initial_cluster.clone(),
         site: placement::site(config),
         lease_reads: config.lease_reads,
-        follow_clients: false,
         dormant_above: config.dormant_above,
         retention: config.retention,
         limits: config.limits,

@@ -41,7 +41,6 @@ impl Startup {
             initial_cluster: Vec::new(),
             site: meta::Site { zone: self.site.zone(store).to_owned(), ..meta::Site::default() },
             lease_reads: profile.runtime.uses_leases,
-            follow_clients: false,
             dormant_above: profile.dormant_above,
             retention: None,
             limits: profile.limits,

@@ -64,7 +64,7 @@ impl Services {
         }
         let schemes = Schemes { clients_encrypted: false, peers_encrypted: false };
         let consensus = NodeConsensus::new(node.clone(), registry.clone(), header, ELECTION_TIMEOUT, schemes);
-        let positions = Positions::new(node.clone(), registry.clone(), site.cluster, None);
+        let positions = Positions::new(node.clone(), registry.clone(), site.cluster);
         let etcd = runtime.serve_keyspaces(consensus.with_standby(site.is_standby), Arc::default());
         Self {
             node: node.clone(),

@@ -2,7 +2,6 @@
 //!
 //! The files are compiled with protox, so that no `protoc` is needed.
 
-mod defaults;
 mod unary;
 
 use std::path::{Path, PathBuf};
@@ -44,7 +43,7 @@ fn generate(proto: &Path, out: &Path) -> Result<(), Error> {
     for entry in fs::read_dir(out)? {
         let path = entry?.path();
         if path.extension().is_some_and(|e| e == "rs") {
-            fs::write(&path, defaults::added(&unary::shortened(&fs::read_to_string(&path)?)?))?;
+            fs::write(&path, unary::shortened(&fs::read_to_string(&path)?)?)?;
         }
     }
     Ok(())

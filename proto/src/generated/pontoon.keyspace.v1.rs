@@ -324,10 +324,7 @@ pub mod inspect_server {
         async fn echo(
             &self,
             request: tonic::Request<super::EchoRequest>,
-        ) -> std::result::Result<tonic::Response<super::EchoResponse>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("not implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::EchoResponse>, tonic::Status>;
     }
     /// The responses contain tenant data, so this service is not part of the admin API. A request selects its keyspace, and is authorized,
     /// forwarded, rate limited and audited, like an `etcdserverpb.KV.Range`. `Usage` and `History` are linearizable.

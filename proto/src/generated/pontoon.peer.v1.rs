@@ -1911,10 +1911,7 @@ pub mod replicas_server {
         async fn versions(
             &self,
             request: tonic::Request<super::VersionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::VersionsReply>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("not implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::VersionsReply>, tonic::Status>;
     }
     /// Served on the peer listener. Stores without this service are not compared.
     #[derive(Debug)]

@@ -1147,35 +1147,23 @@ pub mod restore_server {
         async fn follow(
             &self,
             request: tonic::Request<super::FollowRequest>,
-        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("not implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status>;
         /// Ends the `Follow` phase. The keyspace then serves requests.
         async fn open(
             &self,
             request: tonic::Request<super::OpenRequest>,
-        ) -> std::result::Result<tonic::Response<super::OpenResponse>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("not implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::OpenResponse>, tonic::Status>;
         /// Reads keys for a rewind. The keyspace's rate limits and its limit on response size do not apply.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
-        ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("not implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status>;
         /// Stages the changes of a rewind, or writes them as one revision. The keyspace's rate limits and the limits on
         /// the size of a transaction do not apply, and it may fill twice the keyspace's quota.
         async fn rewrite(
             &self,
             request: tonic::Request<super::RewriteRequest>,
-        ) -> std::result::Result<tonic::Response<super::RewriteResponse>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("not implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::RewriteResponse>, tonic::Status>;
         /// Hashes a keyspace in the `Follow` phase, as `Keyspaces.Changes` does for its source. Since 0.3.0.
         async fn hash_copy(
             &self,
@@ -4156,10 +4144,7 @@ pub mod admin_server {
         async fn health(
             &self,
             request: tonic::Request<super::HealthRequest>,
-        ) -> std::result::Result<tonic::Response<super::HealthResponse>, tonic::Status> {
-            let _ = request;
-            Err(tonic::Status::unimplemented("not implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::HealthResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct AdminServer<T> {
@@ -5430,32 +5415,6 @@ pub mod console_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateClosedKeyspaceRequest {
-    /// As in CreateKeyspaceRequest.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The target replica count; 0 uses the cluster's default.
-    #[prost(uint32, tag = "2")]
-    pub replicas: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateClosedKeyspaceResponse {
-    /// The new keyspace.
-    #[prost(message, optional, tag = "1")]
-    pub keyspace: ::core::option::Option<Keyspace>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CloseKeyspaceRequest {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Open the keyspace instead of closing it.
-    #[prost(bool, tag = "2")]
-    pub open: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CloseKeyspaceResponse {}
 /// A token in the form that the cluster stores. The client generates the token's text: `ptn_`, 16 hex
 /// digits of the id, `_`, and 32 or more random hex digits.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5646,8 +5605,7 @@ pub mod operators_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served wherever `Admin` is. No login is required until an operator has the admin role. Changes
-    /// fail with FAILED_PRECONDITION while a store runs a version without operators.
+    /// Served wherever `Admin` is. No login is required until an operator has the admin role.
     #[derive(Debug, Clone)]
     pub struct OperatorsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5782,27 +5740,6 @@ pub mod operators_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Operators/RevokeToken").await
         }
-        /// An older form of `Keyspaces.CreateKeyspace`, for a closed keyspace.
-        pub async fn create_closed_keyspace(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreateClosedKeyspaceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateClosedKeyspaceResponse>,
-            tonic::Status,
-        > {
-            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Operators/CreateClosedKeyspace").await
-        }
-        /// An older form of `Keyspaces.UpdateKeyspace`, for the field `closed`.
-        #[deprecated]
-        pub async fn close_keyspace(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CloseKeyspaceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CloseKeyspaceResponse>,
-            tonic::Status,
-        > {
-            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Operators/CloseKeyspace").await
-        }
     }
 }
 /// Generated server implementations.
@@ -5863,25 +5800,8 @@ pub mod operators_server {
             tonic::Response<super::RevokeTokenResponse>,
             tonic::Status,
         >;
-        /// An older form of `Keyspaces.CreateKeyspace`, for a closed keyspace.
-        async fn create_closed_keyspace(
-            &self,
-            request: tonic::Request<super::CreateClosedKeyspaceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateClosedKeyspaceResponse>,
-            tonic::Status,
-        >;
-        /// An older form of `Keyspaces.UpdateKeyspace`, for the field `closed`.
-        async fn close_keyspace(
-            &self,
-            request: tonic::Request<super::CloseKeyspaceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CloseKeyspaceResponse>,
-            tonic::Status,
-        >;
     }
-    /// Served wherever `Admin` is. No login is required until an operator has the admin role. Changes
-    /// fail with FAILED_PRECONDITION while a store runs a version without operators.
+    /// Served wherever `Admin` is. No login is required until an operator has the admin role.
     #[derive(Debug)]
     pub struct OperatorsServer<T> {
         inner: Arc<T>,
@@ -6016,30 +5936,6 @@ pub mod operators_server {
                     let inner = self.inner.clone();
                     crate::unary::answer(limits, req, move |request| async move {
                         <T as Operators>::revoke_token(&inner, request).await
-                    })
-                }
-                "/pontoon.v1.Operators/CreateClosedKeyspace" => {
-                    let limits = crate::unary::Limits {
-                        accepted: self.accept_compression_encodings,
-                        sent: self.send_compression_encodings,
-                        decoded_bytes_max: self.max_decoding_message_size,
-                        encoded_bytes_max: self.max_encoding_message_size,
-                    };
-                    let inner = self.inner.clone();
-                    crate::unary::answer(limits, req, move |request| async move {
-                        <T as Operators>::create_closed_keyspace(&inner, request).await
-                    })
-                }
-                "/pontoon.v1.Operators/CloseKeyspace" => {
-                    let limits = crate::unary::Limits {
-                        accepted: self.accept_compression_encodings,
-                        sent: self.send_compression_encodings,
-                        decoded_bytes_max: self.max_decoding_message_size,
-                        encoded_bytes_max: self.max_encoding_message_size,
-                    };
-                    let inner = self.inner.clone();
-                    crate::unary::answer(limits, req, move |request| async move {
-                        <T as Operators>::close_keyspace(&inner, request).await
                     })
                 }
                 _ => {
@@ -6998,33 +6894,6 @@ pub struct KeyspaceLimits {
     pub record_authors: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateWithinRequest {
-    /// A DNS label: lower-case letters, digits and inner hyphens, at most 63 of them.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The target replica count; 0 uses the cluster's default (three, or one on a single store).
-    #[prost(uint32, tag = "2")]
-    pub replicas: u32,
-    /// Its limits.
-    #[prost(message, optional, tag = "3")]
-    pub limits: ::core::option::Option<KeyspaceLimits>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetLimitsRequest {
-    /// The keyspace's name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The limits to change.
-    #[prost(message, optional, tag = "2")]
-    pub change: ::core::option::Option<KeyspaceLimits>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetLimitsResponse {
-    /// All limits after the change.
-    #[prost(message, optional, tag = "1")]
-    pub limits: ::core::option::Option<KeyspaceLimits>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetLimitsRequest {
     /// The keyspace's name.
     #[prost(string, tag = "1")]
@@ -7196,27 +7065,6 @@ pub mod limits_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace with limits.
-        pub async fn create_within(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreateWithinRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateKeyspaceResponse>,
-            tonic::Status,
-        > {
-            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Limits/CreateWithin").await
-        }
-        /// An older form of `Keyspaces.UpdateKeyspace`, for the limits.
-        #[deprecated]
-        pub async fn set_limits(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetLimitsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetLimitsResponse>,
-            tonic::Status,
-        > {
-            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Limits/SetLimits").await
-        }
         /// Returns a keyspace's limits, and its usage on the responding store.
         pub async fn get_limits(
             &mut self,
@@ -7243,22 +7091,6 @@ pub mod limits_server {
     /// Generated trait containing gRPC methods that should be implemented for use with LimitsServer.
     #[async_trait]
     pub trait Limits: std::marker::Send + std::marker::Sync + 'static {
-        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace with limits.
-        async fn create_within(
-            &self,
-            request: tonic::Request<super::CreateWithinRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateKeyspaceResponse>,
-            tonic::Status,
-        >;
-        /// An older form of `Keyspaces.UpdateKeyspace`, for the limits.
-        async fn set_limits(
-            &self,
-            request: tonic::Request<super::SetLimitsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetLimitsResponse>,
-            tonic::Status,
-        >;
         /// Returns a keyspace's limits, and its usage on the responding store.
         async fn get_limits(
             &self,
@@ -7345,30 +7177,6 @@ pub mod limits_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/pontoon.v1.Limits/CreateWithin" => {
-                    let limits = crate::unary::Limits {
-                        accepted: self.accept_compression_encodings,
-                        sent: self.send_compression_encodings,
-                        decoded_bytes_max: self.max_decoding_message_size,
-                        encoded_bytes_max: self.max_encoding_message_size,
-                    };
-                    let inner = self.inner.clone();
-                    crate::unary::answer(limits, req, move |request| async move {
-                        <T as Limits>::create_within(&inner, request).await
-                    })
-                }
-                "/pontoon.v1.Limits/SetLimits" => {
-                    let limits = crate::unary::Limits {
-                        accepted: self.accept_compression_encodings,
-                        sent: self.send_compression_encodings,
-                        decoded_bytes_max: self.max_decoding_message_size,
-                        encoded_bytes_max: self.max_encoding_message_size,
-                    };
-                    let inner = self.inner.clone();
-                    crate::unary::answer(limits, req, move |request| async move {
-                        <T as Limits>::set_limits(&inner, request).await
-                    })
-                }
                 "/pontoon.v1.Limits/GetLimits" => {
                     let limits = crate::unary::Limits {
                         accepted: self.accept_compression_encodings,
@@ -9723,12 +9531,6 @@ pub mod store_maintenance_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetKeyspaceResponse {
-    /// The keyspace after the change.
-    #[prost(message, optional, tag = "1")]
-    pub keyspace: ::core::option::Option<Keyspace>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainStoreRequest {
     /// The store's name, its peer address, or a prefix of its id.
     #[prost(string, tag = "1")]
@@ -9797,8 +9599,7 @@ pub mod placement_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served wherever `Admin` is. The calls that change something return FAILED_PRECONDITION while a store of an earlier release is
-    /// a member.
+    /// Served wherever `Admin` is.
     #[derive(Debug, Clone)]
     pub struct PlacementClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -9879,17 +9680,6 @@ pub mod placement_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// An older form of `Keyspaces.UpdateKeyspace`, for the replica count and the settings.
-        #[deprecated]
-        pub async fn set_keyspace(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetKeyspaceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetKeyspaceResponse>,
-            tonic::Status,
-        > {
-            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Placement/SetKeyspace").await
-        }
         /// Moves replicas and leaders off a store, which stays a member, or ends that. Returns once all that can move has moved, or
         /// UNAVAILABLE with what is pending; the drain then continues.
         pub async fn drain_store(
@@ -9928,14 +9718,6 @@ pub mod placement_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PlacementServer.
     #[async_trait]
     pub trait Placement: std::marker::Send + std::marker::Sync + 'static {
-        /// An older form of `Keyspaces.UpdateKeyspace`, for the replica count and the settings.
-        async fn set_keyspace(
-            &self,
-            request: tonic::Request<super::SetKeyspaceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetKeyspaceResponse>,
-            tonic::Status,
-        >;
         /// Moves replicas and leaders off a store, which stays a member, or ends that. Returns once all that can move has moved, or
         /// UNAVAILABLE with what is pending; the drain then continues.
         async fn drain_store(
@@ -9955,8 +9737,7 @@ pub mod placement_server {
             tonic::Status,
         >;
     }
-    /// Served wherever `Admin` is. The calls that change something return FAILED_PRECONDITION while a store of an earlier release is
-    /// a member.
+    /// Served wherever `Admin` is.
     #[derive(Debug)]
     pub struct PlacementServer<T> {
         inner: Arc<T>,
@@ -10033,18 +9814,6 @@ pub mod placement_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/pontoon.v1.Placement/SetKeyspace" => {
-                    let limits = crate::unary::Limits {
-                        accepted: self.accept_compression_encodings,
-                        sent: self.send_compression_encodings,
-                        decoded_bytes_max: self.max_decoding_message_size,
-                        encoded_bytes_max: self.max_encoding_message_size,
-                    };
-                    let inner = self.inner.clone();
-                    crate::unary::answer(limits, req, move |request| async move {
-                        <T as Placement>::set_keyspace(&inner, request).await
-                    })
-                }
                 "/pontoon.v1.Placement/DrainStore" => {
                     let limits = crate::unary::Limits {
                         accepted: self.accept_compression_encodings,

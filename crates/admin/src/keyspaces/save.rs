@@ -164,7 +164,7 @@ impl AdminService {
                 return Err(Status::unavailable(format!("the keyspace {name:?} is moving; try again")));
             }
             let channel = self.relay.bulk_channel(&self.dialer, self.voter(&record)?)?;
-            self.relay.pass_on(request).await;
+            self.relay.pass_on(request);
             return Ok(Located::Elsewhere(KeyspacesClient::new(channel)));
         }
         let keyspace = self.up_to_date(&record).await?;

@@ -12,7 +12,7 @@ use pontoon_kv::internal::log::{
 };
 use pontoon_kv::log::{AppendRefused, ENTRY_BYTES_MAX, LogState};
 use pontoon_kv::outcome;
-use pontoon_node::meta::{ClusterVersion, GroupKind};
+use pontoon_node::meta::GroupKind;
 use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::logs_client::LogsClient;
@@ -78,11 +78,6 @@ fn response(reply: TrimReply, through: u64) -> Result<api::TrimLogResponse, Stat
 }
 
 impl AdminService {
-    fn require_trimming(&self) -> Result<(), Status> {
-        let finalized = self.node.require(&self.registry(), ClusterVersion::V0_4);
-        finalized.map_err(|lacking| Status::failed_precondition(lacking.to_string()))
-    }
-
     async fn propose_trim(
         &self,
         log: &LogState,
@@ -168,7 +163,6 @@ impl Logs for AdminService {
     ) -> Result<Response<api::TrimLogResponse>, Status> {
         let api::TrimLogRequest { name, through, snapshot, upload, offset, more } = request.get_ref().clone();
         let location = self.locate_log(&name, &mut request).await?;
-        self.require_trimming()?;
         check(request.get_ref())?;
         match location {
             LogLocation::Here(log) => {
@@ -194,7 +188,6 @@ impl Logs for AdminService {
     ) -> Result<Response<api::TrimLogResponse>, Status> {
         let api::RestoreTrimmedLogRequest { name, prerequisite, ids } = request.get_ref().clone();
         let location = self.locate_log(&name, &mut request).await?;
-        self.require_trimming()?;
         let command = Remember { prerequisite, ids }.command().ok_or_else(|| {
             Status::invalid_argument(
                 "expected a prerequisite of 16 bytes, and 1 to 16,384 ids with their hashes",

@@ -194,11 +194,10 @@ impl Archivist {
                         .map(|bucket| (bucket, Ownership::default())),
                     found => found,
                 };
-                if let Some((bucket, _)) = &found {
-                    history::warn_earlier_builds(&root).await?;
-                    if self.needs_data_keys(bucket) {
-                        format::keys::begin(bucket).await?;
-                    }
+                if let Some((bucket, _)) = &found
+                    && self.needs_data_keys(bucket)
+                {
+                    format::keys::begin(bucket).await?;
                 }
                 Ok::<_, NotAdmitted>(found.map(|(bucket, ownership)| (bucket, ownership, registry)))
             };

@@ -10,7 +10,7 @@ use pontoon_kv::archive::{Cut, KeyspaceMark, Moment, Shipment, SideRecords};
 use pontoon_kv::internal::log::{LogExport, PinnedLog, pin, position};
 use pontoon_kv::internal::{Ownership, Stage};
 use pontoon_kv::log::LogState;
-use pontoon_node::meta::{ClusterVersion, Registry};
+use pontoon_node::meta::Registry;
 use pontoon_raft_core::types::GroupId;
 
 use crate::continuous::bucket_view::BucketView;
@@ -153,9 +153,7 @@ impl Source {
         match keyspace.ownership(|| source().is_some()) {
             Ownership::Incoming(Stage::Following) => {
                 // The source 1 is that of an import, whose caller may have chosen any attempt id.
-                !keyspace.can_be_backed_up()
-                    || source() <= Some(1)
-                    || registry.version() < ClusterVersion::V0_4
+                !keyspace.can_be_backed_up() || source() <= Some(1)
             }
             ownership => ownership.is_incoming(),
         }

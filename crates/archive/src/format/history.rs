@@ -17,9 +17,7 @@ pub(crate) const IDENTITY: &str = "IDENTITY";
 const FORMAT: u32 = 1;
 /// The cluster id of a history whose `IDENTITY` is missing.
 pub(crate) const UNKNOWN_CLUSTER: &str = "unknown";
-/// The name of an empty decoy history (backup directory) that keeps earlier builds from restoring. They
-/// cannot read batches, and would silently restore stale data. Their `restore` refuses to choose between two
-/// histories, and prints this name. Their stores ignore it, so a cluster can run mixed versions.
+/// The name of an empty directory that releases up to 0.4 create beside the histories. It is not a history.
 const NOTICE: &str = "NEEDS-A-NEWER-BUILD";
 
 /// The identity of a history: the directory with all objects of one cluster's continuous backup, or of one one-off backup.
@@ -101,22 +99,6 @@ impl History {
 /// Whether a history still has its `IDENTITY` object. It is missing after the bucket has been emptied.
 pub(crate) async fn exists(history: &Bucket) -> Result<bool, BucketError> {
     Ok(history.without_key().get(IDENTITY).await?.is_some())
-}
-
-/// Creates the empty decoy history [`NOTICE`], unless it exists. It stops the `restore` of an earlier build,
-/// which would silently miss the newest changes.
-pub(crate) async fn warn_earlier_builds(bucket: &Bucket) -> Result<(), BucketError> {
-    let (bucket, name) = (bucket.without_key(), format!("{NOTICE}/{IDENTITY}"));
-    if bucket.get(&name).await?.is_some() {
-        return Ok(());
-    }
-    let notice = serde_json::json!({
-        "format": FORMAT,
-        "cluster": "none: this build cannot read the newest changes in this backup, so restore with a newer pontoon",
-        "began": "the upgrade",
-        "lineages": [],
-    });
-    bucket.put(&name, notice.to_string().into()).await
 }
 
 /// Lists the histories in a bucket, oldest first.

@@ -69,10 +69,6 @@ pub(super) async fn find(session: &Session, name: &str) -> anyhow::Result<Option
         let Some(state) = store.look(name).await?.filter(|state| state.id == id) else {
             return Err(Error::Unavailable(format!("the keyspace {name} is being created or deleted")).into());
         };
-        if state.move_state.is_none() {
-            let why = "a move needs release 0.3 or later in both clusters; upgrade, and run `pontoon upgrade finalize`";
-            return Err(UsageError::new(why).into());
-        }
         Ok(Some(Found { store, definition, state }))
     };
     session.with_failover(read).await

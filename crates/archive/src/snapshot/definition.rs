@@ -47,7 +47,7 @@ pub struct Overrides {
 }
 
 /// The keyspace that a restore or an import creates.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct KeyspaceSpec {
     /// The keyspace's name, access rules, limits and settings.
     pub definition: NewKeyspace,

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use pontoon_cluster::one_line;
 use pontoon_measure::works::Work;
-use pontoon_node::meta::{ClusterVersion, Registry, RestoreCommand, Standby};
+use pontoon_node::meta::{Registry, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::KeyspaceCertificate;
 use tokio::sync::mpsc;
@@ -262,9 +262,7 @@ impl Follower<'_> {
     /// Records in the registry which keyspaces have moved away, because the next leader may be unable to read the bucket.
     async fn record_moves(&self, standby: &Standby) -> anyhow::Result<()> {
         let (cluster, registry) = (self.cluster, self.cluster.registry());
-        if self.primary.borrow().catalogue.is_none()
-            || cluster.node.require(&registry, ClusterVersion::V0_3).is_err()
-        {
+        if self.primary.borrow().catalogue.is_none() {
             return Ok(());
         }
         let mut moved = BTreeSet::new();

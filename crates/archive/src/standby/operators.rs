@@ -8,15 +8,14 @@ use super::logs;
 use super::state::Cluster;
 use crate::format::catalogue::Catalogue;
 
-/// Returns the command that applies the changes of the primary's operators; `None` if there are none, or if the cluster version
-/// does not allow it. `with_logs` says that the catalogue's logs are restored, so that their owners get them.
+/// Returns the command that applies the changes of the primary's operators; `None` if there are none.
+/// `with_logs` says that the catalogue's logs are restored, so that their owners get them.
 pub(super) fn changes(
     cluster: &Cluster<'_>,
     catalogue: &Catalogue,
     with_logs: bool,
 ) -> Option<RestoreCommand> {
     let registry = cluster.registry();
-    cluster.node.require(&registry, ClusterVersion::V0_3).ok()?;
     let mut operators = catalogue.operators.clone()?;
     if cluster.node.require(&registry, ClusterVersion::V0_5).is_err() {
         operators.removed.clear();

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream};
-use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, Promotion, RestoreCommand, Standby};
+use pontoon_node::meta::{AUDIT_NAME, Promotion, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::DeleteKeyspaceRequest;
 
@@ -22,7 +22,6 @@ use super::{logs, operators};
 use crate::format::catalogue::{Catalogue, SavedGroup};
 use crate::format::incoming;
 use crate::loader::KeyspaceCopy;
-use crate::operators::OperatorCopy;
 use crate::reader::selection::Data;
 use crate::restore::keyspace::RevisionBump;
 use crate::restore::log::LogCopy;
@@ -39,15 +38,13 @@ pub(super) struct Promoter<'a> {
     cluster: &'a Cluster<'a>,
     /// The requests, and the time at which they were first seen.
     requests: (BTreeMap<String, Promotion>, Instant),
-    /// Whether the operators were restored after the promotion of all keyspaces.
-    has_operators: bool,
     /// What the promotion of all keyspaces has left out, once it waits only for the fence.
     omitted: Option<Vec<String>>,
 }
 
 impl<'a> Promoter<'a> {
     pub(super) fn new(cluster: &'a Cluster<'a>) -> Self {
-        Self { cluster, requests: (BTreeMap::new(), Instant::now()), has_operators: false, omitted: None }
+        Self { cluster, requests: (BTreeMap::new(), Instant::now()), omitted: None }
     }
 
     /// Promotes the keyspaces that are ready. `standby` must have been read before the last poll of the bucket.
@@ -85,7 +82,6 @@ impl<'a> Promoter<'a> {
             omitted.extend(
                 Box::pin(self.restore_rest(catalogue)).await.context("the audit log and the operators")?,
             );
-            omitted.retain(|_| cluster.node.require(&cluster.registry(), ClusterVersion::V0_4).is_ok());
             for group in &stopped {
                 self.discard(group).await?;
             }
@@ -283,16 +279,10 @@ impl<'a> Promoter<'a> {
         Ok(results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?)
     }
 
-    /// Restores the operators and the audit log. Returns what it had to leave out, with the reasons.
-    async fn restore_rest(&mut self, catalogue: Catalogue) -> anyhow::Result<Vec<String>> {
-        let Cluster { session, bucket, node, .. } = self.cluster;
-        let are_copied = node.require(&self.cluster.registry(), ClusterVersion::V0_3).is_ok();
+    /// Restores the audit log and the owners of logs. Returns what it had to leave out, with the reasons.
+    async fn restore_rest(&self, catalogue: Catalogue) -> anyhow::Result<Vec<String>> {
+        let Cluster { session, bucket, .. } = self.cluster;
         let mut omitted = Vec::new();
-        // The operators come first, because they do not need the bucket.
-        if !are_copied && !self.has_operators {
-            omitted.extend(omission("the operators", self.restore_operators(&catalogue).await)?);
-            self.has_operators = true;
-        }
         if let Some(group) = catalogue.groups.iter().find(|group| group.name == AUDIT_NAME && !group.is_log) {
             let download = Download::new(bucket, &[group.id], Until::Now).await?;
             let restored = async {
@@ -307,24 +297,10 @@ impl<'a> Promoter<'a> {
         }
         let owners_of_logs = match operators::changes(self.cluster, &catalogue, true) {
             Some(command) => self.cluster.change(&command).await,
-            None if are_copied => Ok(()),
-            None => self.restore_operators(&catalogue).await,
+            None => Ok(()),
         };
         omitted.extend(omission("the owners of logs", owners_of_logs)?);
         Ok(omitted)
-    }
-
-    /// Restores the operators through the admin API, for a cluster whose version does not let the follower copy them.
-    async fn restore_operators(&self, catalogue: &Catalogue) -> anyhow::Result<()> {
-        let (session, registry) = (self.cluster.session, self.cluster.registry());
-        let saved = catalogue.operators.clone().unwrap_or_default();
-        let needs_login = saved.ask_for_login();
-        let operators = OperatorCopy::new(saved, needs_login, &registry.operators, session).await?;
-        operators.add_all_but_owners(session).await?;
-        let groups = catalogue.groups.iter().filter(|it| registry.group_named(&it.name).is_some());
-        operators
-            .add_owners(&groups.map(|group| (group.id, group.name.clone())).collect(), |_| true, session)
-            .await
     }
 }
 

@@ -12,8 +12,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use pontoon_cluster::{HostPort, UsageError, keyspace_name};
 use pontoon_proto::v1::{
-    AddCertificatesRequest, AddCertificatesResponse, KeyspaceSettings, ListStoresRequest, NewKeyspace,
-    StoreState, StoreSummary,
+    AddCertificatesRequest, KeyspaceSettings, ListStoresRequest, NewKeyspace, StoreState, StoreSummary,
 };
 use pontoon_tls::Summary;
 use pontoon_tls::issue::{Issued, pinned_by_all};
@@ -336,14 +335,6 @@ async fn ensure_keyspace(
     Ok(keyspace)
 }
 
-/// Returns whether the cluster records a shard's parent. Fails if the store has ignored the request's shards.
-fn records_shards(response: AddCertificatesResponse) -> anyhow::Result<bool> {
-    response.records_shards.context(
-        "this store runs a release before 0.4, which cannot check that a shard belongs to the tenant; upgrade it, or give the \
-         --endpoints of an upgraded store",
-    )
-}
-
 /// Creates the missing keyspaces among `shards`, once the cluster has confirmed that the other ones are shards of the tenant.
 async fn ensure_shards(args: &CredentialsArgs, shards: &[String], global: &Global) -> anyhow::Result<()> {
     let mut existing = Vec::new();
@@ -351,7 +342,7 @@ async fn ensure_shards(args: &CredentialsArgs, shards: &[String], global: &Globa
         existing.extend(certificates::find(shard, global).await?.map(|_| shard.clone()));
     }
     let check = AddCertificatesRequest { name: args.name.clone(), shards: existing, ..Default::default() };
-    let parent = records_shards(certificates::add(check, global).await?)?.then_some(args.name.as_str());
+    let parent = certificates::add(check, global).await?.records_shards().then_some(args.name.as_str());
     for shard in shards {
         ensure_keyspace(shard, parent, args.create, global).await?;
     }
@@ -421,7 +412,7 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
     let certificates = vec![entry.clone()];
     let request =
         AddCertificatesRequest { name: name.clone(), certificates, shards: claimed, from_backup: false };
-    let added = certificates::add(request, global).await?;
+    certificates::add(request, global).await?;
 
     let credentials = Credentials {
         certificate: Row::new(name, &entry),
@@ -442,8 +433,7 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
             .try_for_each(|(file, pem)| key_files::write(&dir.join(file), pem)),
         None => print(),
     };
-    let has_shards = if keyspaces.len() > 1 { records_shards(added).map(drop) } else { Ok(()) };
-    let delivered = has_shards.and_then(|()| deliver());
+    let delivered = deliver();
     let Row { id, expires, .. } = &credentials.certificate;
     if let Err(error) = delivered {
         // The private key was not delivered, so revoke the certificate. It would be unusable, and cause

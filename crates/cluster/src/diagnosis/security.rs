@@ -1,6 +1,4 @@
 //! Open keyspaces, and the stores' own warnings: open ports, credentials that expire, and failed reloads.
-//!
-//! A store before 0.4 sends each warning only as a line of `StoreHealth.exposed`. The phrases here identify the kind of such a line.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +7,6 @@ use pontoon_proto::v1::{GroupSample, StoreHealth, StoreWarning, StoreWarningKind
 use super::facts::{Facts, listed};
 use super::{Problem, Severity, Verdict};
 
-const ADMIN_API_OPEN: &str = "the admin API is open";
-/// The prefix of a health report's warning that anyone, not only stores, can connect to the peer port.
-pub const PEER_PORT_OPEN: &str = "the peer port is open";
-/// A phrase in the warning about an open peer port (`PEER_PORT_OPEN`). It is present if the cluster has an
-/// admin, because the open port then bypasses the cluster's logins.
-pub const BYPASSES_LOGINS: &str = "without a login";
-/// The prefix of a health report's warning about the expiry of the last admin token.
-pub const LAST_ADMIN_TOKEN: &str = "the last admin token";
-/// The prefix of a health report's warning about the expiry of a CA that the store's listeners trust.
-pub const CLUSTER_CA: &str = "the cluster's CA";
 /// The prefix of a health report's warning about the expiry of a keyspace's client certificate or CA.
 pub const KEYSPACE_CERTIFICATE: &str = "keyspace certificate";
 
@@ -29,31 +17,8 @@ pub fn warning_line(StoreWarning { what, next, .. }: &StoreWarning) -> String {
     if next.is_empty() { what.clone() } else { format!("{what}; {next}") }
 }
 
-/// Parses a line of a store before 0.4.
-fn parse_line(line: &str) -> StoreWarning {
-    let kinds = [
-        (ADMIN_API_OPEN, Kind::AdminApiOpen),
-        (
-            PEER_PORT_OPEN,
-            if line.contains(BYPASSES_LOGINS) { Kind::PeerPortBypassesLogins } else { Kind::PeerPortOpen },
-        ),
-        (LAST_ADMIN_TOKEN, Kind::AdminTokenExpires),
-        (CLUSTER_CA, Kind::CaExpires),
-        (KEYSPACE_CERTIFICATE, Kind::KeyspaceCertificateExpires),
-    ];
-    let kind = kinds
-        .into_iter()
-        .find(|(prefix, _)| line.starts_with(prefix))
-        .map_or(Kind::Unspecified, |(_, kind)| kind);
-    let (what, next) = line.split_once("; ").unwrap_or((line, ""));
-    StoreWarning { kind: kind.into(), what: what.to_owned(), next: next.to_owned(), keyspace: String::new() }
-}
-
 fn warnings(report: &StoreHealth) -> Vec<StoreWarning> {
-    match &report.self_report {
-        Some(own) => own.warnings.clone(),
-        None => report.exposed.lines().map(parse_line).collect(),
-    }
+    report.self_report.iter().flat_map(|own| own.warnings.clone()).collect()
 }
 
 pub(super) fn diagnose(facts: &Facts<'_>, verdict: &mut Verdict) {
@@ -154,18 +119,15 @@ mod tests {
 
     #[test]
     fn a_warning_is_classified_by_its_kind_and_an_unknown_one_is_shown_as_it_is() {
-        let names = |exposed: &str, kind: Option<i32>| {
+        let names = |what: &str, kind: i32| {
             let mut health = cluster(1);
-            let warning = |kind| StoreWarning { kind, what: exposed.to_owned(), ..Default::default() };
-            health.reports[0].exposed = exposed.to_owned();
-            health.reports[0].self_report =
-                kind.map(|kind| SelfReport { warnings: vec![warning(kind)], ..Default::default() });
+            let warnings = vec![StoreWarning { kind, what: what.to_owned(), ..Default::default() }];
+            health.reports[0].self_report = Some(SelfReport { warnings, ..Default::default() });
             problems(&health).iter().map(|problem| problem.name).collect::<Vec<_>>()
         };
-        assert_eq!(names("the peer port is open on h:1", None), ["peer-port-open"]);
-        assert_eq!(names("the peer port is open on h:1", Some(Kind::ReloadFailed.into())), ["reload-failed"]);
-        assert_eq!(names("the fan has stopped", None), ["store-warning"]);
-        assert_eq!(names("the fan has stopped", Some(999)), ["store-warning"]);
+        assert_eq!(names("the peer port is open on h:1", Kind::PeerPortOpen.into()), ["peer-port-open"]);
+        assert_eq!(names("the peer port is open on h:1", Kind::ReloadFailed.into()), ["reload-failed"]);
+        assert_eq!(names("the fan has stopped", 999), ["store-warning"]);
     }
 
     #[test]

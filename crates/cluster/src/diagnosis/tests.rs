@@ -2,7 +2,8 @@
 
 use pontoon_proto::v1::{
     CertificateHealth, DiskHealth, GroupHealth, GroupKind, HealthResponse, Lag, Latency, MemberStatus,
-    ReplicaHealth, SilentStore, StoreHealth, StoreState, StoreSummary, Usage, Volume,
+    ReplicaHealth, SelfReport, SilentStore, StoreHealth, StoreState, StoreSummary, StoreWarning,
+    StoreWarningKind, Usage, Volume,
 };
 
 use super::facts::DAY_MS;
@@ -229,7 +230,10 @@ fn clocks_versions_limits_and_lags() {
     health.reports[..2].iter_mut().for_each(|report| report.version = "0.2.0+77d10e5a03bc".into());
     assert_eq!(names(&health), ["versions-differ"], "two commits of one version");
     let mut health = cluster(3);
-    health.reports[1].exposed = "the admin API is open on 10.0.0.2:2379".into();
+    let (kind, what) =
+        (StoreWarningKind::AdminApiOpen.into(), "the admin API is open on 10.0.0.2:2379".into());
+    let warnings = vec![StoreWarning { kind, what, ..Default::default() }];
+    health.reports[1].self_report = Some(SelfReport { warnings, ..Default::default() });
     assert_eq!(names(&health), ["admin-api-open"]);
     assert!(
         is_healthy(&problems(&health)) && problems(&health)[0].what.contains("any client that can reach n2")

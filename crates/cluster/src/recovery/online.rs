@@ -191,7 +191,7 @@ async fn plan(
     registry: &Registry,
     named: &[String],
 ) -> Result<(PlanRecoveryResponse, BTreeSet<StoreId>), Status> {
-    if node.require(registry, ClusterVersion::V0_4).is_err() {
+    if registry.version() < ClusterVersion::OLDEST {
         return Err(Status::failed_precondition(format!(
             "a running cluster recovers only from the cluster version 0.4 on, and this one has {}; stop the stores with the \
              surviving replicas, and give their data directories to `pontoon recover plan`",

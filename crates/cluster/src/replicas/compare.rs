@@ -28,7 +28,6 @@ use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
 use pontoon_proto::peer::v1::{ReplaceRequest, StateHashOutcome, StateHashRequest};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
-use pontoon_tls::ClientTls;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -160,8 +159,6 @@ pub struct Comparer {
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The cluster's id.
     pub cluster: u64,
-    /// Ignored: the node's transport dials the peers.
-    pub links: Option<ClientTls>,
 }
 
 impl Comparer {

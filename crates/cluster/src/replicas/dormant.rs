@@ -19,7 +19,6 @@ use pontoon_proto::peer::v1::dormant_client::DormantClient;
 use pontoon_proto::peer::v1::dormant_server::Dormant;
 use pontoon_proto::peer::v1::{PositionsReply, PositionsRequest};
 use pontoon_raft_core::types::{GroupId, StoreId};
-use pontoon_tls::ClientTls;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
@@ -103,14 +102,9 @@ pub struct Positions {
 }
 
 impl Positions {
-    /// Creates the service. The last argument is ignored: the node's transport dials the peers.
+    /// Creates the service.
     #[must_use]
-    pub fn new(
-        node: Node,
-        registry: watch::Receiver<Arc<Registry>>,
-        cluster: u64,
-        _links: Option<ClientTls>,
-    ) -> Self {
+    pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, cluster: u64) -> Self {
         Self { node, registry, cluster }
     }
 

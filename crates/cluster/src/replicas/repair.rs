@@ -29,7 +29,6 @@ use pontoon_node::{LogDamage, LogDigest, Node};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
-use pontoon_tls::ClientTls;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
@@ -68,8 +67,6 @@ pub struct Repairer {
     pub directory: Arc<KeyspaceDirectory>,
     /// The cluster id.
     pub cluster: u64,
-    /// Ignored: the node's transport dials the peers.
-    pub links: Option<ClientTls>,
     /// The time from the start of one scrub to the next; `None` disables the scrub.
     pub scrub_interval: Option<Duration>,
 }

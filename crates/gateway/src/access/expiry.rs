@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use pontoon_cluster::diagnosis::security::{CLUSTER_CA, KEYSPACE_CERTIFICATE, LAST_ADMIN_TOKEN};
+use pontoon_cluster::diagnosis::security::KEYSPACE_CERTIFICATE;
 use pontoon_node::meta::{OperatorRole, Operators, Registry, TokenRecord};
 use pontoon_proto::v1::{KeyspaceCertificate, StoreWarning, StoreWarningKind as Kind};
 use prometheus_client::collector::Collector;
@@ -103,7 +103,7 @@ fn token_warning(operators: &Operators, now_ms: u64) -> Option<StoreWarning> {
     } else {
         format!("run {renew} on a store's Unix socket (--listen-admin unix:PATH)")
     };
-    Some(warning(Kind::AdminTokenExpires, format!("{LAST_ADMIN_TOKEN}, of {name}, {expires}"), &remedy))
+    Some(warning(Kind::AdminTokenExpires, format!("the last admin token, of {name}, {expires}"), &remedy))
 }
 
 fn certificate_warnings(registry: &Registry, now_ms: u64) -> Vec<StoreWarning> {
@@ -133,7 +133,7 @@ fn certificate_warnings(registry: &Registry, now_ms: u64) -> Vec<StoreWarning> {
 pub(crate) fn warnings(registry: &Registry, tls: &Tls, now_ms: u64) -> Vec<StoreWarning> {
     let cas = cluster_cas(tls).filter_map(|(side, begins_ms, ends_ms)| {
         let what =
-            format!("{CLUSTER_CA} for {} certificates {}", side.name(), due(begins_ms, ends_ms, now_ms)?);
+            format!("the cluster's CA for {} certificates {}", side.name(), due(begins_ms, ends_ms, now_ms)?);
         Some(warning(Kind::CaExpires, what, ""))
     });
     let token = token_warning(&registry.operators, now_ms);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_cluster::diagnosis::security::{BYPASSES_LOGINS, PEER_PORT_OPEN};
 use pontoon_cluster::internal::warning_line;
 use pontoon_cluster::now_ms;
 use pontoon_node::meta::Registry;
@@ -151,11 +150,11 @@ impl Exposure {
         };
         let has_admin = self.registry.borrow().operators.ask_for_login();
         let (kind, bypass) = match has_admin {
-            true => (Kind::PeerPortBypassesLogins, format!(" {BYPASSES_LOGINS}")),
+            true => (Kind::PeerPortBypassesLogins, " without a login".to_owned()),
             false => (Kind::PeerPortOpen, String::new()),
         };
         let what = format!(
-            "{PEER_PORT_OPEN} on {address}: {who} can impersonate a store and use every keyspace{bypass}"
+            "the peer port is open on {address}: {who} can impersonate a store and use every keyspace{bypass}"
         );
         Some(warning(kind, what, remedy))
     }

@@ -102,16 +102,14 @@ impl Relay {
     }
 
     /// Increments the hop count of a call that is being forwarded, and attaches its caller's identity.
-    #[expect(clippy::unused_async, reason = "a released signature")]
-    pub async fn pass_on<T>(&self, request: &mut Request<T>) {
+    pub fn pass_on<T>(&self, request: &mut Request<T>) {
         let hops = Self::hops(request).saturating_add(1);
         request.metadata_mut().insert(FORWARDED, MetadataValue::from(u16::from(hops)));
         attach(request.extensions().get::<Caller>().cloned().as_ref(), request);
     }
 
     /// Creates a request that this store sends on its own behalf, with the role of a viewer.
-    #[expect(clippy::unused_async, reason = "a released signature")]
-    pub async fn own<T>(&self, message: T) -> Request<T> {
+    pub fn own<T>(&self, message: T) -> Request<T> {
         let (mut request, mut store) = (Request::new(message), Caller::anonymous_admin());
         store.role = OperatorRole::Viewer;
         attach(Some(&store), &mut request);

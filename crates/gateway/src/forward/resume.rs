@@ -41,7 +41,6 @@ use pontoon_kv::{FailureCause, Keyspace, outcome};
 use pontoon_node::internal::{Condition, ReplicaHealth, health_changes, is_alert};
 use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use pontoon_transport::internal::FEATURE_RESUMED_CALLS;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -76,9 +75,9 @@ pub(super) type Local = BoxCloneService<Request<Body>, Response<Body>, Infallibl
 
 /// Returns how this store must resume a call that comes from a client. If another store resumes the call, this adds [`Resumable`] to
 /// the request.
-pub(super) fn prepare<B>(request: &mut Request<B>, shared: &Shared) -> Option<Resume> {
+pub(super) fn prepare<B>(request: &mut Request<B>) -> Option<Resume> {
     let kind = methods::of(request).resumption?;
-    metadata::read(request, || do_all_stores_resume(shared));
+    metadata::read(request);
     (hops(request.headers()) == 0).then_some(kind)
 }
 
@@ -92,11 +91,6 @@ impl Resume {
             Self::Observe => Box::<Observation>::default(),
         }
     }
-}
-
-fn do_all_stores_resume(shared: &Shared) -> bool {
-    let registry = Arc::clone(&shared.registry.borrow());
-    shared.node.all_know(&registry, FEATURE_RESUMED_CALLS).is_ok()
 }
 
 /// A replica that can serve an attempt.
@@ -230,10 +224,7 @@ impl Call {
     }
 
     fn can_resume(&self) -> bool {
-        // A store of release 0.3 may delete the key of an abandoned attempt, although the client holds the lock by then.
-        let is_unsafe =
-            self.kind == Resume::Wait && self.requests.has_sent() && !do_all_stores_resume(&self.shared);
-        !is_unsafe && self.requests.can_resume(self.responses.is_within_message())
+        self.requests.can_resume(self.responses.is_within_message())
     }
 
     /// Returns `None` if no replica is better off than that of the current attempt. Otherwise returns whether the next attempt

@@ -142,7 +142,7 @@ impl DemandPoller {
     }
 
     async fn poll_store(&self, store: StoreId, keyspace: &str) -> Option<Demand> {
-        let request = self.relay.own(GetLimitsRequest { name: keyspace.to_owned() }).await;
+        let request = self.relay.own(GetLimitsRequest { name: keyspace.to_owned() });
         let mut client = LimitsClient::new(self.channels.to(store, Traffic::Urgent).ok()?);
         let response = tokio::time::timeout(POLL_TIMEOUT, client.get_limits(request)).await.ok()?.ok()?;
         let demands = response.into_inner().r#use?;

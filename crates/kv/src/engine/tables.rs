@@ -34,8 +34,6 @@ pub struct EngineOptions {
     /// Default 16 MiB, at least 1 MiB. If it is too small, the same pages are written more often. A store with many groups
     /// raises both limits by up to a quarter of `cache_bytes`, and shrinks the cache to make room.
     pub write_buffer_bytes: u64,
-    /// Deprecated and ignored: the database has no journal of its own.
-    pub journal_bytes: u64,
     /// The number of records in one step of background work, such as removing compacted versions. Default 512. Larger
     /// steps finish earlier and make writes wait longer.
     pub background_step_records: usize,
@@ -54,7 +52,6 @@ impl Default for EngineOptions {
         Self {
             cache_bytes: 8 << 20,
             write_buffer_bytes: 16 << 20,
-            journal_bytes: 128 << 20,
             background_step_records: 512,
             background_pause_ms: 2,
             answers_bytes_max: 512 << 20,

@@ -6,7 +6,7 @@ use prost::Message;
 use crate::command::{FORMAT, KIND_LEASE_NOTE};
 
 /// A leader's statement that it announces every lease that it renews in its term. Notes change only the lessors, and no stored
-/// state. They need the cluster version 0.3.
+/// state.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct LeaseNote {
     /// The leader's term. The note has no effect in another one.

@@ -35,12 +35,12 @@ impl Replicas {
         assert!(!self.all[leader].lead(self.term, now), "it has not applied the earlier terms yet");
         self.all.iter_mut().for_each(|leases| leases.enter(self.term, now));
         assert!(self.all[leader].lead(self.term, now));
-        let note = self.all[leader].first_note(true, now);
+        let note = self.all[leader].first_note(now);
         self.replicate(note, now);
     }
 
     fn renew(&mut self, now: Instant) -> Renewal {
-        let note = self.all[self.leader].note_for([1].iter(), true);
+        let note = self.all[self.leader].note_for([1].iter());
         self.replicate(note, now);
         self.all[self.leader].renew(1, now)
     }
@@ -139,17 +139,6 @@ fn after_an_outage_a_client_has_as_long_to_reconnect_even_if_the_first_leader_fa
     replicas.elect(2, t + seconds(91));
     assert_eq!(replicas.left(t + seconds(91)), seconds(39));
     assert_eq!(replicas.renew(t + seconds(120)), Renewal::Renewed(60));
-}
-
-#[test]
-fn a_leader_that_has_renewed_without_a_note_writes_none_in_that_term() {
-    let (t, mut leases) = (Instant::now(), Leases::default());
-    lead(&mut leases, Term(1), t);
-    leases.granted(1, 10, t);
-    assert_eq!(leases.note_for([1].iter(), false), None);
-    assert_eq!((leases.first_note(true, t), leases.note_for([1].iter(), true)), (None, None));
-    lead(&mut leases, Term(2), t);
-    assert!(leases.first_note(true, t).is_some() && leases.note_for([1].iter(), false).is_some());
 }
 
 #[test]

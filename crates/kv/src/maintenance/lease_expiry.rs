@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream;
-use pontoon_node::meta::ClusterVersion;
 use pontoon_platform::time::Instant;
 use tokio::time::MissedTickBehavior;
 
@@ -40,7 +39,6 @@ pub async fn expire_leases<C: Consensus>(engine: Engine, consensus: Arc<C>) {
         let now = Instant::now();
         let late = now.duration_since(last).checked_sub(TICK_GAP_MAX).unwrap_or_default();
         let before = std::mem::replace(&mut last, now);
-        let may_announce = consensus.require(ClusterVersion::V0_3).is_ok();
         for keyspace in engine.leased() {
             let status = consensus.status(keyspace.group());
             let accepts_renewals = !keyspace.is_frozen() && keyspace.fence().is_none();
@@ -62,7 +60,7 @@ pub async fn expire_leases<C: Consensus>(engine: Engine, consensus: Arc<C>) {
             if !leases.lead(term, now) {
                 continue;
             }
-            if let Some(note) = leases.first_note(may_announce, now) {
+            if let Some(note) = leases.first_note(now) {
                 let (consensus, group) = (Arc::clone(&consensus), keyspace.group());
                 // The note is proposed again if it is not applied.
                 tokio::spawn(async move { drop(consensus.propose(group, note.to_command()).await) });

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
-use pontoon_node::meta::ClusterVersion;
 use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::lease_server::Lease;
 use pontoon_proto::etcdserverpb::{
@@ -147,7 +146,6 @@ impl<C: Consensus> EtcdServices<C> {
             changed.as_mut().enable();
             self.lead_leases(keyspace).await?;
             // Renew the leases behind an expiring one too, so that they do not expire while their responses wait.
-            let may_announce = self.consensus().require(ClusterVersion::V0_3).is_ok();
             let (renewals, note) = {
                 let (mut leases, now) = (keyspace.leases(), Instant::now());
                 if !leases.is_leading() {
@@ -155,7 +153,7 @@ impl<C: Consensus> EtcdServices<C> {
                 }
                 let renewals: Vec<_> = ids.iter().map(|id| leases.renew(*id, now)).collect();
                 let renewed = ids.iter().zip(&renewals).filter(|(_, it)| matches!(it, Renewal::Renewed(_)));
-                let note = leases.note_for(renewed.map(|(id, _)| id), may_announce);
+                let note = leases.note_for(renewed.map(|(id, _)| id));
                 (renewals, note)
             };
             if let Some(note) = note

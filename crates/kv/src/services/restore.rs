@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_node::meta::ClusterVersion;
 use pontoon_proto::etcdserverpb::{AuthDisableResponse, RangeRequest, TxnRequest};
 use pontoon_proto::metadata::KEYSPACE_ID;
 use pontoon_proto::v1::restore_server::Restore;
@@ -55,12 +54,6 @@ impl<C: Consensus> EtcdServices<C> {
         }
     }
 
-    fn require_0_3(&self) -> Result<(), Status> {
-        self.consensus()
-            .require(ClusterVersion::V0_3)
-            .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))
-    }
-
     pub(super) async fn restore_step(
         &self,
         keyspace: &Arc<Keyspace>,
@@ -81,9 +74,9 @@ impl<C: Consensus> EtcdServices<C> {
         }
     }
 
-    /// Makes the keyspace report terms above `base`, if the cluster version allows it.
+    /// Makes the keyspace report terms above `base`.
     async fn raise_term(&self, keyspace: &Arc<Keyspace>, base: u64) -> Result<(), Status> {
-        if base > keyspace.control().term_base() && self.consensus().require(ClusterVersion::V0_4).is_ok() {
+        if base > keyspace.control().term_base() {
             self.restore_step(keyspace, RestoreStep::RaiseTerm(base)).await?;
         }
         Ok(())
@@ -113,7 +106,6 @@ impl<C: Consensus> EtcdServices<C> {
     }
 
     async fn rewind_step(&self, session: &Session, step: RewindStep) -> Result<RewindState, Status> {
-        self.require_0_3()?;
         session.permit_user()?;
         if step.edits.iter().any(|edit| edit.value.is_some()) {
             let staged_bytes = if step.chunks == 0 { 0 } else { session.control().rewind().bytes };
@@ -159,7 +151,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
             source: self.consensus().restore_source(keyspace.group()).unwrap_or(0),
             revision: keyspace.revision(),
             awaits_restore: restore.is_none() && self.ownership(&keyspace).is_incoming(),
-            move_state: self.require_0_3().ok().map(|()| keyspace.move_state()),
+            move_state: Some(keyspace.move_state()),
             fenced: keyspace.fence().is_some(),
             term: keyspace.term().0,
             over_quota: (1..keyspace.size_bytes()).contains(&keyspace.quota_bytes(self.limits())),
@@ -184,7 +176,6 @@ impl<C: Consensus> Restore for EtcdServices<C> {
 
     async fn hand_over(&self, request: Request<HandOverRequest>) -> Result<Response<MoveState>, Status> {
         let (keyspace, step) = (self.expected_keyspace(&request)?, request.into_inner());
-        self.require_0_3()?;
         if step.id & MOVE_FENCE == 0 {
             return Err(Status::invalid_argument("pontoon: the id of a move has its highest bit set"));
         }
@@ -210,23 +201,12 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<FollowResponse>, Status> {
         let keyspace = self.expected_keyspace(&request)?;
         let applied_range = request.get_ref().replay.as_ref().is_some_and(|it| it.retained_range.is_some());
-        if applied_range {
-            self.consensus().require(ClusterVersion::V0_4).map_err(|lacking| {
-                Status::failed_precondition(format!(
-                    "pontoon: a copy of this size cannot be reloaded: {lacking}"
-                ))
-            })?;
-        }
         if let Some(replay) =
             request.get_ref().replay.as_ref().filter(|_| self.ownership(&keyspace).is_incoming())
         {
             self.raise_term(&keyspace, replay.term).await?;
         }
-        let mut changes = request.into_inner();
-        if let Some(replay) = &mut changes.replay {
-            // A replica of release 0.3 ignores the field, and its state would then differ.
-            replay.is_saved &= self.consensus().require(ClusterVersion::V0_4).is_ok();
-        }
+        let changes = request.into_inner();
         self.restore_step(&keyspace, RestoreStep::Follow(changes.encode_to_vec().into())).await?;
         Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore(), applied_range }))
     }
@@ -264,8 +244,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         let mut response = blocking(&session.keyspace, read).await?;
         session.check_unchanged()?;
         self.complete(&session, &mut response.header);
-        let rewind =
-            self.consensus().require(ClusterVersion::V0_3).ok().map(|()| session.control().rewind().clone());
+        let rewind = Some(session.control().rewind().clone());
         Ok(Response::new(ScanResponse { range: response.encode_to_vec().into(), rewind }))
     }
 

@@ -104,13 +104,9 @@ impl Store {
                 }
                 None => {}
             }
-            let (up, down): (Vec<_>, _) = registry.stores.keys().partition(|store| alive.contains(store));
+            let down = registry.stores.keys().copied().filter(|store| !alive.contains(store)).collect();
             // During a rolling upgrade, an earlier build would open the group with the type of a shorter prefix.
-            if managed.has_state_types(&registry) {
-                managed.prepare_state_type(&registry, name).await?;
-            } else if !managed.state_type(name)?.0.is_empty() {
-                managed.ask_stores(name, up, 0).await?;
-            }
+            managed.prepare_state_type(&registry, name).await?;
             match managed.change(create_change(name, GroupKind::Log, replicas, down)).await {
                 Ok(reply) => Ok(GroupId(reply.group)),
                 // Another store has just created the group, or too few stores are up.

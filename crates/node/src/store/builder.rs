@@ -41,6 +41,7 @@ use crate::elections::placement::place_leaders;
 use crate::error::OpenGroupError;
 use crate::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord, check_group_name};
 use crate::node::Node;
+use crate::node::oldest_version::finalize_oldest_version;
 use crate::peers::outages::report_outages;
 use crate::state_machine::{MachineError, StateMachine};
 
@@ -499,6 +500,7 @@ impl Store {
             tokio::spawn(replicas.run(roster.clone(), machine)),
             tokio::spawn(purges),
             tokio::spawn(Peers { managed: Arc::clone(&managed), roster, own }.run()),
+            tokio::spawn(finalize_oldest_version(self.node.clone(), managed.registry.clone())),
             tokio::spawn(announce_build(Arc::clone(&managed))),
             tokio::spawn(move_replicas(Arc::clone(&managed))),
             tokio::spawn(place_leaders(self.node.clone(), managed.registry.clone())),

@@ -205,11 +205,7 @@ async fn create_imported(managed: &Managed, name: &str, replicas: u32) -> Result
             "the group would have no quorum, because the stores {down:?} are down; start them"
         )));
     }
-    if managed.has_state_types(&registry) {
-        managed.prepare_state_type(&registry, name).await?;
-    } else {
-        managed.ask_stores(name, stores, managed.state_type(name)?.1.version).await?;
-    }
+    managed.prepare_state_type(&registry, name).await?;
     let group = GroupId(managed.change(create_change(name, IMPORTED, replicas, others)).await?.group);
     managed
         .registry()

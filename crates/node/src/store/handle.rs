@@ -291,7 +291,6 @@ impl GroupHandle {
             let version = self.0.hints.version.load(Ordering::Relaxed);
             let request = Request {
                 since: Some(since),
-                is_retry,
                 version,
                 is_elastic: work_class::current() == Class::Elastic,
                 ..Request::new(Call::Propose(entry.clone()))

@@ -208,7 +208,7 @@ impl Replicas {
         {
             return Err("it needs the cluster version 0.5; call `Store::finalize_upgrade` first".into());
         }
-        if version <= finalized || !self.managed.has_state_types(&registry) {
+        if version <= finalized {
             return Ok(());
         }
         Err(format!(

@@ -4,8 +4,6 @@
 //! receives a command from the application checks it (`handle.rs`), and a build that lacks a version does not open the groups of
 //! that type (`replicas.rs`). A replica's copy of the registry can lag behind its group, so a command of a new version is also
 //! preceded by a version entry in the group's log, at which such a build stops (`managed.rs`, `sessions.rs`).
-//!
-//! All of this needs the cluster version 0.4. `compat.rs` covers the time before.
 
 use std::sync::Arc;
 
@@ -38,7 +36,7 @@ pub(super) async fn announce_build(managed: Arc<Managed>) {
             && registry.store_without(ClusterVersion::LATEST).is_none()
         {
             managed.current_versioned().await.map(drop)
-        } else if managed.has_state_types(&registry)
+        } else if registry.version() >= ClusterVersion::OLDEST
             && registry.stores.contains_key(&own.store)
             && !is_announced
         {
@@ -55,11 +53,6 @@ pub(super) async fn announce_build(managed: Arc<Managed>) {
 }
 
 impl Managed {
-    /// Returns whether the registry may hold the versions of state types.
-    pub(super) fn has_state_types(&self, registry: &Registry) -> bool {
-        self.node.require(registry, ClusterVersion::V0_4).is_ok()
-    }
-
     fn own_build(&self) -> Build {
         let versions = supported_versions(&self.state_types);
         Build { store: self.node.store().0, start: self.node.identity().start, versions }
@@ -136,6 +129,7 @@ impl Managed {
         registry: &Registry,
         name: &str,
     ) -> Result<(), ClusterError> {
+        self.node.require(registry, ClusterVersion::OLDEST).map_err(|it| ClusterError::unavailable(&it))?;
         self.finalized_version(registry, name)?;
         let ((prefix, state_type), alive) = (self.state_type(name)?, self.observed().alive);
         let (is_first, mut lowest) =
@@ -266,14 +260,7 @@ impl GroupHandle {
         if current >= state_type.version {
             return Ok(current);
         }
-        let registry = managed.registry();
-        if managed.has_state_types(&registry)
-            || managed.node.all_know(&registry, ClusterVersion::V0_4.features()).is_ok()
-        {
-            managed.retry(|| managed.finalize(&versions)).await?;
-        } else {
-            self.finalize_alone().await?;
-        }
+        managed.retry(|| managed.finalize(&versions)).await?;
         self.version().await
     }
 }

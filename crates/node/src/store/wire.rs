@@ -55,9 +55,7 @@ pub(super) struct Request {
     /// For a command: an index that precedes the entries of all its attempts.
     #[prost(uint64, optional, tag = "14")]
     pub(super) since: Option<u64>,
-    /// For a command: whether an earlier attempt may have been applied. Only stores of 0.3 read it.
-    #[prost(bool, tag = "15")]
-    pub(super) is_retry: bool,
+    // The tag 15 is reserved: release 0.4 still sends it.
     /// For a command: a finalized version that is at least the command's.
     #[prost(uint32, tag = "16")]
     pub(super) version: u32,
@@ -91,7 +89,8 @@ pub(super) enum Call {
     /// A linearizable read of the store's part of a group's state. The response is an [`Inspected`].
     #[prost(message, tag = "12")]
     Inspect(()),
-    /// A request for the state type that the store gives a group of this name (`compat.rs`). The response is a [`Support`].
+    /// A request for the state type that the store gives a group of this name. Release 0.4 sends it until the cluster
+    /// version is 0.4. The response is a [`Support`].
     #[prost(string, tag = "13")]
     Support(String),
     /// A request for the cluster's identity. The response is a [`Roster`] with only the id and the founders.

@@ -26,9 +26,7 @@ impl Expected {
     fn matches(&self, record: &Value) -> bool {
         let text = |field: &str| record[field].as_str().unwrap_or_default();
         let window = self.start - CLOCK_TOLERANCE..=self.end + CLOCK_TOLERANCE;
-        // Before an upgrade, the command line of version 0.1 changes limits with the older call.
-        let is_older_call = |method| self.call == "UpdateKeyspace" && method == "SetLimits";
-        text("call").rsplit('/').next().is_some_and(|method| method.contains(self.call) || is_older_call(method))
+        text("call").rsplit('/').next().is_some_and(|method| method.contains(self.call))
             && text("request").contains(&self.subject)
             && text("operator") == "admin"
             && humantime::parse_rfc3339(text("at")).is_ok_and(|at| window.contains(&at))

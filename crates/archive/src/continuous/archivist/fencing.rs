@@ -136,12 +136,11 @@ impl Archivist {
                 self.node.wake(group, Need::Soon);
             }
         }
-        let (mut due, mut blocked) = (Vec::new(), None);
-        let has_0_4 = self.node.require(&registry, ClusterVersion::V0_4).is_ok();
+        let mut due = Vec::new();
         for replica in self.replicas() {
             let (group, is_loading) = (replica.group(), replica.is_loading());
-            let raises_term = has_0_4 && matches!(replica, Source::Keyspace(_));
-            if !self.node.leads(group) || (is_loading && !has_0_4) {
+            let raises_term = matches!(replica, Source::Keyspace(_));
+            if !self.node.leads(group) {
                 continue;
             }
             let (mut wanted, mut commands) = (wanted(group), Vec::new());
@@ -150,11 +149,7 @@ impl Archivist {
             {
                 // The group stays fenced until its revision or index is raised.
                 wanted = wanted.or_else(|| replica.standby_fence()).or(Some(raise.id));
-                match self.node.require(&registry, ClusterVersion::V0_3) {
-                    Ok(()) => commands
-                        .extend(raises_term.then(Keyspace::raise_term_command).into_iter().chain([command])),
-                    Err(lacking) => blocked = Some(lacking),
-                }
+                commands.extend(raises_term.then(Keyspace::raise_term_command).into_iter().chain([command]));
             }
             let applied = replica.standby_fence();
             if applied.is_none() && wanted.is_some()
@@ -165,9 +160,6 @@ impl Archivist {
             if !commands.is_empty() {
                 due.push((group, commands));
             }
-        }
-        if let Some(lacking) = blocked {
-            tracing::error!("cannot lift the fence of a lost standby: {lacking}");
         }
         let propose = |(group, commands): (GroupId, Vec<bytes::Bytes>)| async move {
             for command in commands {

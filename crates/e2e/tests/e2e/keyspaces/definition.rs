@@ -4,9 +4,8 @@ use pontoon_harness::{Cluster, Open, addressed, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::{
-    CreateWithinRequest, HealthRequest, KeyspaceLimits, KeyspaceSettings, NewKeyspace, UpdateKeyspaceRequest,
+    HealthRequest, KeyspaceLimits, KeyspaceSettings, NewKeyspace, UpdateKeyspaceRequest,
 };
 use serde_json::{Value, json};
 use tonic::Code;
@@ -155,9 +154,9 @@ async fn an_update_changes_exactly_its_fields_and_the_diagnosis_is_that_of_expla
         record_authors: Some(true),
         ..Default::default()
     };
-    let older = CreateWithinRequest { name: "a".into(), replicas: 0, limits: Some(limits) };
+    let older = NewKeyspace { name: "a".into(), limits: Some(limits), ..Default::default() };
     let created =
-        LimitsClient::new(channel.clone()).create_within(scene.as_admin(older)).await.expect("created");
+        KeyspacesClient::new(channel.clone()).create_keyspace(scene.as_admin(older)).await.expect("created");
     assert!(created.into_inner().keyspace.and_then(|it| it.settings).is_some_and(|it| it.record_authors));
     scene.json("keyspace set a --alias=old.svc --closed=false");
 

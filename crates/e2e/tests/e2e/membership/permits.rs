@@ -93,6 +93,11 @@ async fn until_finalized(cluster: &Cluster, stores: usize) {
 async fn the_formats_stay_those_of_the_previous_release_until_all_stores_finalize() {
     let mut cluster = Cluster::start(3, &["--finalize-after", "off"]);
     permit(&cluster, 0, "n3", "alice", WAIT).expect("permits need no finalization");
+    retry("the previous release's cluster version", || async {
+        let (_, out, _) = pontoon(&cluster, &["status"]);
+        if out.contains("cluster version 0.4") { Ok(()) } else { Err(out) }
+    })
+    .await;
     cluster.kill(2);
     retry("the refusal for a store that is down", || async {
         let (_, out, _) = pontoon(&cluster, &["status"]);
@@ -101,8 +106,8 @@ async fn the_formats_stay_those_of_the_previous_release_until_all_stores_finaliz
     .await;
     let (code, _, err) = pontoon(&cluster, &["upgrade", "finalize"]);
     assert!(code == Some(1) && err.contains("the store n3 is down"), "{err}");
-    assert!(pontoon(&cluster, &["status"]).1.contains("cluster version 0.2"));
-    assert!((0..3).all(|store| registry_format(&cluster, store) <= 4));
+    assert!(pontoon(&cluster, &["status"]).1.contains("cluster version 0.4"));
+    assert!((0..3).all(|store| registry_format(&cluster, store) <= 6));
 
     cluster.spawn(2);
     for _ in 0..2 {

@@ -80,7 +80,7 @@ async fn a_registry_of_version_2_opens_with_all_its_data() {
         retry(wanted, || async { shows().and_then(|it| if it.contains(wanted) { Ok(it) } else { Err(it) }) })
             .await
     };
-    assert!(until_status("upgrade-not-finalized").await.contains(r#""cluster_version":"0.2""#));
+    assert!(until_status(r#""cluster_version":"0.4""#).await.contains("upgrade-not-finalized"));
     cluster.kill(0);
     cluster.extra_mut().push("--finalize-after=1s".to_owned());
     cluster.spawn_prepared(0);

@@ -25,15 +25,11 @@ fn parse(value: &HeaderValue) -> Option<Resumable> {
     Some(Resumable { lease, position, age_seconds: fields.next().map_or(Ok(0), str::parse).ok()? })
 }
 
-/// Turns the metadata into a request extension if another store has sent it, and removes a client's. A store of release 0.3 passes
-/// a client's metadata on, so the age, which excuses an expired token, counts only if `all_stores_remove_it`.
-pub(super) fn read<B>(request: &mut Request<B>, all_stores_remove_it: impl FnOnce() -> bool) {
+/// Turns the metadata into a request extension if another store has sent it, and removes a client's.
+pub(super) fn read<B>(request: &mut Request<B>) {
     if request.extensions().get::<ForwardedIdentity>().is_none() {
         request.headers_mut().remove(RESUMABLE);
-    } else if let Some(mut resumable) = request.headers().get(RESUMABLE).and_then(parse) {
-        if resumable.age_seconds > 0 && !all_stores_remove_it() {
-            resumable.age_seconds = 0;
-        }
+    } else if let Some(resumable) = request.headers().get(RESUMABLE).and_then(parse) {
         request.extensions_mut().insert(resumable);
     }
 }
@@ -45,19 +41,18 @@ mod tests {
     #[test]
     fn only_a_store_can_claim_that_a_call_is_resumed() {
         let resumed = Resumable { lease: 7, position: Some(2), age_seconds: 900 };
-        let receive = |sent, is_from_store: bool, are_all_new: bool| {
+        let receive = |sent, is_from_store: bool| {
             let mut request = Request::new(());
             write(sent, &mut request);
             if is_from_store {
                 request.extensions_mut().insert(ForwardedIdentity::default());
             }
-            read(&mut request, || are_all_new);
+            read(&mut request);
             assert_eq!(request.headers().contains_key(RESUMABLE), is_from_store);
             request.extensions().get::<Resumable>().copied()
         };
-        assert_eq!(receive(resumed, true, true), Some(resumed));
-        assert_eq!(receive(Resumable::default(), true, true), Some(Resumable::default()));
-        assert_eq!(receive(resumed, true, false), Some(Resumable { age_seconds: 0, ..resumed }));
-        assert_eq!(receive(resumed, false, true), None);
+        assert_eq!(receive(resumed, true), Some(resumed));
+        assert_eq!(receive(Resumable::default(), true), Some(Resumable::default()));
+        assert_eq!(receive(resumed, false), None);
     }
 }

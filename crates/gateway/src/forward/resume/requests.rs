@@ -64,12 +64,7 @@ impl Requests {
         self.lock().progress.replay()
     }
 
-    /// Returns whether an attempt may have received a request.
-    pub(super) fn has_sent(&self) -> bool {
-        self.lock().has_sent
-    }
-
-    /// Ends the requests of the current attempt, so that [`Self::has_sent`] stays as it is.
+    /// Ends the requests of the current attempt.
     pub(super) fn end_attempt(&self) {
         let mut state = self.lock();
         state.attempt += 1;
