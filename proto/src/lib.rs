@@ -1,7 +1,7 @@
 //! Pontoon's wire contract: the etcd v3 API, the peer protocol and the admin API.
 //!
-//! Default features: `etcd` compiles the etcd v3 API, and `tls` enables tonic's TLS support for the generated clients
-//! and servers.
+//! The peer protocol is always compiled. Default features: `admin` compiles the admin API, `etcd` the etcd v3 API, and `tls`
+//! enables tonic's TLS support for the generated clients and servers.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -11,6 +11,7 @@ pub mod metadata;
 mod unary;
 
 /// The admin API, `pontoon.v1` (`proto/pontoon/v1/admin.proto`).
+#[cfg(feature = "admin")]
 pub mod v1 {
     #![allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths)]
     #![allow(clippy::all)]
@@ -18,6 +19,7 @@ pub mod v1 {
 }
 
 /// Pontoon's own calls to a single keyspace (`proto/pontoon/keyspace/v1/usage.proto`).
+#[cfg(feature = "admin")]
 pub mod keyspace {
     /// Version 1 of Pontoon's keyspace calls.
     pub mod v1 {
@@ -29,6 +31,8 @@ pub mod keyspace {
 
 /// The protocol between stores, `pontoon.peer.v1` (`proto/pontoon/peer/v1/peer.proto`).
 pub mod peer {
+    pub mod features;
+
     /// Version 1 of the protocol between stores.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths)]

@@ -10,8 +10,6 @@ use tonic::{Extensions, Status};
 use super::staleness::unconfirmed_absence;
 use super::{AdminService, LEADER_TIMEOUT};
 
-/// The default number of replicas of a group.
-pub(super) const REPLICAS_DEFAULT: u32 = 3;
 /// The polling interval while a new group elects its first leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

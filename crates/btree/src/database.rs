@@ -9,11 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use pontoon_platform::internal::disk::SpaceReport;
+use pontoon_platform::internal::sharing::background::BackgroundBudget;
 use pontoon_platform::thread::{self, JoinHandle};
 use pontoon_platform::time::Instant;
 use pontoon_platform::{fs, mpsc};
-use pontoon_storage::SpaceReport;
-use pontoon_storage::background::BackgroundBudget;
 
 use crate::batch::Batch;
 use crate::directory::sync;

@@ -2,13 +2,7 @@
 
 use std::fmt;
 
-/// Releases expose fjall's error type in [`StoreError::Engine`], so a build with fjall keeps it.
-#[cfg(feature = "fjall-error")]
-type EngineError = fjall::Error;
-
-/// The variants of fjall's error type that the current engine produces. Other crates cannot name this type, so code
-/// that compiles without the feature `fjall-error` also compiles with it.
-#[cfg(not(feature = "fjall-error"))]
+/// The reason why the database has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// An I/O call failed.
@@ -20,15 +14,6 @@ pub enum EngineError {
     /// The engine has stopped after an earlier error.
     #[error("stopped")]
     Poisoned,
-}
-
-fn io_cause(error: &EngineError) -> Option<&std::io::Error> {
-    match error {
-        EngineError::Io(error) => Some(error),
-        #[cfg(feature = "fjall-error")]
-        EngineError::Storage(fjall::LsmError::Io(error)) => Some(error),
-        _ => None,
-    }
 }
 
 /// An error of the storage engine.
@@ -43,7 +28,6 @@ pub enum StoreError {
     },
 }
 
-// fjall's error type displays as a debug dump, so it appears neither in the message nor in the chain of sources.
 impl fmt::Display for StoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let error = match self {
@@ -53,12 +37,10 @@ impl fmt::Display for StoreError {
             Self::Engine(error) => error,
         };
         f.write_str("the key-value engine failed: ")?;
-        match (io_cause(error), error) {
-            (Some(cause), _) => cause.fmt(f),
-            (None, EngineError::Locked) => f.write_str("another process has its directory locked"),
-            (None, EngineError::Poisoned) => f.write_str("it has stopped after an earlier error"),
-            // Only the migration from the previous format produces the other variants.
-            (None, other) => write!(f, "its files of the previous format cannot be read ({other:?})"),
+        match error {
+            EngineError::Io(cause) => cause.fmt(f),
+            EngineError::Locked => f.write_str("another process has its directory locked"),
+            EngineError::Poisoned => f.write_str("it has stopped after an earlier error"),
         }
     }
 }
@@ -66,16 +48,9 @@ impl fmt::Display for StoreError {
 impl std::error::Error for StoreError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Self::Engine(error) => Some(io_cause(error)?),
-            Self::Damaged { .. } => None,
+            Self::Engine(EngineError::Io(error)) => Some(error),
+            _ => None,
         }
-    }
-}
-
-#[cfg(feature = "fjall-error")]
-impl From<fjall::Error> for StoreError {
-    fn from(error: fjall::Error) -> Self {
-        Self::Engine(error)
     }
 }
 
@@ -134,7 +109,7 @@ impl StoreError {
     /// An I/O error with the path that it concerns.
     #[doc(hidden)]
     pub fn at(path: &std::path::Path, error: &std::io::Error) -> Self {
-        let is_unreadable = pontoon_storage::internal::is_unreadable(error);
+        let is_unreadable = pontoon_platform::internal::disk::is_unreadable(error);
         let kind = if is_unreadable { std::io::ErrorKind::InvalidData } else { error.kind() };
         std::io::Error::new(kind, format!("{}: {error}", path.display())).into()
     }
@@ -187,50 +162,9 @@ impl StoreError {
     /// be opened.
     #[must_use]
     pub fn is_damage(&self) -> bool {
-        use std::io::ErrorKind;
-        let error = match self {
-            Self::Damaged { .. } => return true,
-            Self::Engine(error) => error,
-        };
-        match (io_cause(error), error) {
-            // `at` has turned the `EIO` of a failed read into `InvalidData`. That of a write or a sync may pass.
-            (Some(e), _) => {
-                matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
-            }
-            (None, EngineError::Locked | EngineError::Poisoned) => false,
-            #[cfg(feature = "fjall-error")]
-            (None, EngineError::KeyspaceDeleted) => false,
-            // All other errors indicate damage. That includes version errors, because `engine/format.rs` of `pontoon-kv` has already
-            // rejected newer formats.
-            _ => true,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::error::Error;
-    use std::io;
-
-    use super::*;
-
-    #[test]
-    fn no_engine_error_prints_the_name_of_a_library() {
-        let full = || io::Error::from(io::ErrorKind::StorageFull);
-        for error in [
-            StoreError::from(full()),
-            StoreError::stopped(),
-            StoreError::withheld(),
-            fjall::Error::Locked.into(),
-            fjall::Error::Unrecoverable.into(),
-            fjall::Error::Storage(fjall::LsmError::Io(full())).into(),
-            fjall::Error::Storage(fjall::LsmError::InvalidTrailer).into(),
-        ] {
-            for cause in std::iter::successors(Some(&error as &dyn Error), |error| (*error).source()) {
-                let text = cause.to_string();
-                assert!(!text.contains("Fjall") && !text.contains("LsmTree"), "{text}");
-            }
-        }
-        assert!(StoreError::from(full()).source().is_some_and(|source| source.is::<io::Error>()));
+        use std::io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+        // `at` has turned the `EIO` of a failed read into `InvalidData`. That of a write or a sync may pass.
+        matches!(self, Self::Damaged { .. })
+            || matches!(self.io_kind(), Some(NotFound | UnexpectedEof | InvalidData))
     }
 }

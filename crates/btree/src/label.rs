@@ -37,7 +37,8 @@ pub(super) fn table_in(bytes: &[u8]) -> Option<Table> {
 /// confirm the result, unless the page is too small to have one.
 pub(super) fn corrected(before: &[u8], mut stored: Vec<u8>, crc: u32) -> Option<Vec<u8>> {
     let table = if stored.len() < LABELED_BYTES_MIN { None } else { Some(table_in(before)?) };
-    let (at, mask) = pontoon_storage::flipped_bit(crc32c::crc32c(&stored) ^ crc, stored.len())?;
+    let (at, mask) =
+        pontoon_platform::internal::disk::flipped_bit(crc32c::crc32c(&stored) ^ crc, stored.len())?;
     stored[at] ^= mask;
     table.is_none_or(|table| label(table, &stored) == before).then_some(stored)
 }

@@ -336,7 +336,7 @@ pub(super) fn read_around_damage(path: &Path) -> Result<Bytes, StoreError> {
     let file = File::open(path).map_err(at_path)?;
     let mut bytes = vec![0; fs::metadata(path).map_err(at_path)?.len() as usize];
     let read_at = |offset, out: &mut [u8]| no_wait::read_exact_at(&file, out, offset);
-    pontoon_storage::internal::read_around_damage(&mut bytes, read_at).map_err(at_path)?;
+    pontoon_platform::internal::disk::read_around_damage(&mut bytes, read_at).map_err(at_path)?;
     Ok(bytes.into())
 }
 

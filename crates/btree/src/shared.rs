@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use pontoon_platform::internal::disk::SpaceReport;
+use pontoon_platform::internal::sharing::background::BackgroundBudget;
 use pontoon_platform::sync::{Condvar, Mutex, MutexGuard};
 use pontoon_platform::time::Instant;
-use pontoon_storage::SpaceReport;
-use pontoon_storage::background::BackgroundBudget;
 
 use super::batch::Batch;
 use super::checkpoint::Released;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use pontoon_platform::fs::{self, File};
-use pontoon_storage::{Space, SpaceReport};
+use pontoon_platform::internal::disk::{Space, SpaceReport};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::page::Totals;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use pontoon_platform::internal::disk::Space;
+use pontoon_platform::internal::sharing::background::Priority;
 use pontoon_platform::time::Instant;
 use pontoon_platform::{fs, thread};
-use pontoon_storage::Space;
-use pontoon_storage::background::Priority;
 
 use super::checkpoint::Checkpoint;
 use super::cleaner::{self, Pass};

@@ -20,6 +20,7 @@ use pontoon_node::lineage::{Fenced, awaits_introduction};
 use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, RegistryMachine, Site, StoreRecord, StoreState};
 use pontoon_node::{Node, NodeConfig};
 use pontoon_platform::task::{in_order, spawn_blocking};
+use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1::dormant_server::DormantServer;
 use pontoon_proto::peer::v1::membership_server::MembershipServer;
 use pontoon_proto::peer::v1::replicas_server::ReplicasServer;
@@ -175,7 +176,7 @@ impl Runtime {
             name: header.name.clone(),
             peer_address: settings.transport.advertise.clone(),
             client_address: settings.client_address.clone(),
-            features: pontoon_transport::FEATURES,
+            features: features::SUPPORTED,
             lineage: node.identity().lineage,
             start: node.identity().start,
             ..StoreRecord::default()

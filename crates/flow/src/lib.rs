@@ -138,38 +138,68 @@
 
 #[doc(hidden)]
 pub mod background;
+#[cfg(feature = "replication")]
 mod baseline;
+#[cfg(feature = "replication")]
 mod check;
+#[cfg(feature = "replication")]
 mod class;
+#[cfg(feature = "replication")]
 mod controller;
+#[cfg(feature = "replication")]
 mod credits;
+#[cfg(feature = "replication")]
 mod eval;
+#[cfg(feature = "replication")]
 pub mod fair;
+#[cfg(feature = "replication")]
 mod fifo;
+#[cfg(feature = "replication")]
 mod follower;
+#[cfg(feature = "replication")]
 mod large_commands;
+#[cfg(feature = "replication")]
 mod limit_share;
+#[cfg(feature = "replication")]
 mod limits;
+#[cfg(feature = "replication")]
 mod plan;
+#[cfg(feature = "replication")]
 mod pools;
+#[cfg(feature = "replication")]
 mod queues;
+#[cfg(feature = "replication")]
 mod rate_limit;
+#[cfg(feature = "replication")]
 mod stream;
 #[doc(hidden)]
 pub mod tenant_pool;
+#[cfg(feature = "replication")]
 mod window;
 
+#[cfg(feature = "replication")]
 pub use baseline::LatencyBaseline;
+#[cfg(feature = "replication")]
 pub use check::{Violation, check};
+#[cfg(feature = "replication")]
 pub use class::{Bytes, Class, PerClass};
+#[cfg(feature = "replication")]
 pub use controller::{Controller, FollowerState};
+#[cfg(feature = "replication")]
 pub use credits::Credits;
+#[cfg(feature = "replication")]
 pub use eval::Verdict;
+#[cfg(feature = "replication")]
 pub use follower::{Admitted, BacklogLimits, LogTracker};
+#[cfg(feature = "replication")]
 pub use large_commands::{LARGE_BYTES, LargeCommandWindow, Origin, QueueScan};
+#[cfg(feature = "replication")]
 pub use limit_share::part_of;
+#[cfg(feature = "replication")]
 pub use limits::{
     ASK_AFTER_MS, FORCED_BYTES_MAX, Limits, Mode, POOL_BYTES_MAX, POOL_BYTES_MIN, PROBE_GRACE_MS,
 };
+#[cfg(feature = "replication")]
 pub use pools::{Counters, Pools, StoreView};
+#[cfg(feature = "replication")]
 pub use stream::EntryCost;

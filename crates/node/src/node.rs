@@ -20,11 +20,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_flow::Class;
 use pontoon_platform::sync::Mutex;
+use pontoon_proto::peer::features;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, StoreId};
 use pontoon_raft_core::{GroupMap, ServerChangeDone};
 use pontoon_storage::LogStore;
+use pontoon_transport::Transport;
 use pontoon_transport::internal as links;
-use pontoon_transport::{FEATURE_VERSION_0_5, Transport};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinHandle;
@@ -173,7 +174,7 @@ impl Node {
         })
     }
 
-    /// Checks that every store in the registry supports all of these [features](pontoon_transport::FEATURES).
+    /// Checks that every store in the registry supports all of these [features](features).
     ///
     /// # Errors
     /// A store lacks a feature, or its features are unknown.
@@ -221,7 +222,8 @@ impl Node {
         {
             condition = Condition::Serving;
         }
-        if report.is_none() && self.inner.features.of(store).is_some_and(|it| it & FEATURE_VERSION_0_5 != 0) {
+        if report.is_none() && self.inner.features.of(store).is_some_and(|it| it & features::VERSION_0_5 != 0)
+        {
             condition = condition.max(Condition::STARTING);
         }
         ReplicaHealth { store: self.health_of(store), condition }

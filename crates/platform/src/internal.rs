@@ -1,6 +1,8 @@
 //! Items that serve Pontoon's own crates. They are not offered to users, and may change in any release.
 
 #[cfg(feature = "os")]
+pub mod disk;
+#[cfg(feature = "os")]
 mod os;
 pub mod sharing;
 

@@ -60,17 +60,16 @@ pub mod meta_command {
         /// release did not know it, thus converges with the others.
         #[prost(message, tag = "14")]
         ReplaceVouchSecret(super::VouchSecret),
-        /// Soft-deletes a group. Requires [`pontoon_transport::FEATURE_RETIRED_GROUPS`] on every store.
+        /// Soft-deletes a group.
         #[prost(message, tag = "20")]
         RetireGroup(RetireGroup),
         /// Restores a soft-deleted group.
         #[prost(message, tag = "21")]
         UndeleteGroup(UndeleteGroup),
-        /// Changes a group's limits. Requires [`pontoon_transport::FEATURE_LIMITS`] on every store.
+        /// Changes a group's limits.
         #[prost(message, tag = "22")]
         LimitGroup(LimitGroup),
-        /// Creates a group with initial quotas and rate limits. Requires
-        /// [`pontoon_transport::FEATURE_LIMITS`] on every store.
+        /// Creates a group with initial quotas and rate limits.
         #[prost(message, tag = "23")]
         CreateGroupWithin(CreateGroupWithin),
         /// Adds or changes an operator (a user of the admin API). The commands on operators and their tokens
@@ -93,8 +92,7 @@ pub mod meta_command {
         /// Makes a group closed (private) or open (public).
         #[prost(message, tag = "35")]
         CloseGroup(CloseGroup),
-        /// Adds or revokes certificates of a keyspace. This command, `AddJoinToken` and `UseJoinToken` need
-        /// [`pontoon_transport::FEATURE_CREDENTIALS`].
+        /// Adds or revokes certificates of a keyspace.
         #[prost(message, tag = "36")]
         PutCertificates(super::super::PutCertificates),
         /// Adds a token that lets one store join. Its `operator` is the admin that created it.
@@ -103,9 +101,7 @@ pub mod meta_command {
         /// Marks a single-use join token as used by one joining store.
         #[prost(message, tag = "38")]
         UseJoinToken(super::super::UseJoinToken),
-        /// Records a store's zone, free space and load, which guide replica placement. This command,
-        /// `DrainStore`, `ConfigureGroup` and `CreatePlaced` need [`pontoon_transport::FEATURE_PLACEMENT`] on
-        /// every store.
+        /// Records a store's zone, free space and load, which guide replica placement.
         #[prost(message, tag = "50")]
         ReportSite(ReportSite),
         /// Starts or ends the drain of a store.
@@ -405,7 +401,7 @@ pub mod meta_command {
         #[prost(uint64, tag = "5")]
         pub version: u64,
         /// For a new replica: the store whose replica is removed once the new one is a voter; 0 lets the
-        /// placement planner choose. Requires [`pontoon_transport::FEATURE_MOVES`] on every store.
+        /// placement planner choose.
         #[prost(fixed64, tag = "6")]
         pub replaces: u64,
         /// For a new replica: the reason for the move. It is recorded from the cluster version 0.5 on.
@@ -430,7 +426,7 @@ pub mod meta_command {
         /// Requests the promotion of a learner to voter.
         Promote = 5,
         /// Requests that a voter of the meta group, which replicates the cluster's metadata, becomes a
-        /// learner. Needs [`pontoon_transport::FEATURE_DEMOTION`].
+        /// learner.
         Demote = 6,
     }
 }

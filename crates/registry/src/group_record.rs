@@ -134,6 +134,23 @@ pub struct Retirement {
 /// benefit.
 pub const VOTERS_MAX: usize = 7;
 
+/// The replica count of a keyspace or log that is created without one.
+pub const REPLICAS_DEFAULT: u32 = 3;
+/// The highest replica count that a request may give a keyspace or log. The registry's commands do not check it, because old logs
+/// may have higher counts.
+pub const REPLICAS_MAX: u32 = 9;
+
+/// Checks a requested replica count against [`REPLICAS_MAX`].
+///
+/// # Errors
+/// The count is too high.
+pub fn check_replica_limit(replicas: u32) -> Result<(), String> {
+    if replicas > REPLICAS_MAX {
+        return Err(format!("{replicas} replicas are too many; ask for 1 to {REPLICAS_MAX}"));
+    }
+    Ok(())
+}
+
 impl GroupRecord {
     /// Creates a record with an initial voter on each of `stores`.
     #[must_use]

@@ -56,7 +56,10 @@ pub use commands::{MetaCommand, MetaReply, meta_command};
 pub use control::{ControlCommand, Permit};
 pub use credential_changes::KEYSPACE_CERTIFICATES_MAX;
 pub use credentials::{CertificateRecord, Credentials, JoinTokenRecord, PutCertificates, UseJoinToken};
-pub use group_record::{GroupKind, GroupRecord, ReplicaRecord, ReplicaState, Retirement, VOTERS_MAX};
+pub use group_record::{
+    GroupKind, GroupRecord, REPLICAS_DEFAULT, REPLICAS_MAX, ReplicaRecord, ReplicaState, Retirement,
+    VOTERS_MAX, check_replica_limit,
+};
 pub use groups::{Alike, GroupChange, Groups};
 pub use limits::{check_limits, kept_limits, numeric_limits};
 pub use move_record::{MoveOutcome, MovePriority, MoveRecord};

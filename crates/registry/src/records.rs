@@ -65,7 +65,7 @@ pub struct StoreRecord {
     /// Whether the store has no vote and no keyspaces until it is promoted (etcd's `MemberAdd` of a learner).
     #[prost(bool, tag = "8")]
     pub learner: bool,
-    /// The features that the store's version supports, as bits of [`pontoon_transport::FEATURES`]; 0 if it has not announced
+    /// The features that the store's version supports, as [bits](pontoon_proto::peer::features); 0 if it has not announced
     /// them.
     #[prost(uint64, tag = "9")]
     pub features: u64,

@@ -1,7 +1,6 @@
 //! The registry's records of disaster recovery: the source of each restored keyspace, and the cluster's state as a standby.
 //!
-//! [`RestoreCommand`] changes them. It needs [`pontoon_transport::FEATURE_RECOVERY`] on every store. Earlier releases skip
-//! these records when they read a checkpoint.
+//! [`RestoreCommand`] changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

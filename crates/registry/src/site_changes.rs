@@ -115,8 +115,7 @@ impl Registry {
     }
 
     /// Wraps a command that creates a group, so that the group avoids the stores that are not in `alive` and spreads over zones.
-    /// Returns `None` if the plain command would pick the same stores. Every store must know
-    /// [`pontoon_transport::FEATURE_PLACEMENT`].
+    /// Returns `None` if the plain command would pick the same stores.
     #[must_use]
     pub fn placed(
         &self,

@@ -1,7 +1,4 @@
 //! The placement inputs of each store: its zone, free space, heaviest groups, and whether it is being drained.
-//!
-//! They enter the registry only by commands that need [`pontoon_transport::FEATURE_PLACEMENT`] on every store. A store of an earlier
-//! release would drop them, and would then place new groups differently from the others.
 
 use std::collections::BTreeMap;
 

@@ -41,8 +41,9 @@ impl Registry {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::peer::features;
+
     use pontoon_proto::v1::SetKeyspaceRequest;
-    use pontoon_transport::FEATURES;
 
     use super::super::commands::meta_command::{Change, ConfigureGroup, CreateGroup, DeleteGroup};
     use super::super::{ControlCommand, MetaCommand, StoreRecord};
@@ -63,7 +64,11 @@ mod tests {
     }
 
     fn cluster() -> Registry {
-        Registry::bootstrap([StoreRecord { store: 1, features: FEATURES, ..StoreRecord::default() }])
+        Registry::bootstrap([StoreRecord {
+            store: 1,
+            features: features::SUPPORTED,
+            ..StoreRecord::default()
+        }])
     }
 
     fn finalized(mut registry: Registry) -> Registry {

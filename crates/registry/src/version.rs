@@ -5,30 +5,11 @@
 
 use std::fmt;
 
-use pontoon_transport::{
-    FEATURE_AUTHORS, FEATURE_CREDENTIALS, FEATURE_DEEP_TXNS, FEATURE_DEMOTION, FEATURE_FOLLOWS,
-    FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_RECOVERY,
-    FEATURE_RETIRED_GROUPS, FEATURE_VERSION_0_3, FEATURE_VERSION_0_4, FEATURE_VERSION_0_5,
-    FEATURE_VOTER_SWAPS,
-};
+use pontoon_proto::peer::features;
 
 use super::commands::MetaReply;
 use super::control::{ControlCommand, Step};
 use super::records::{Registry, StoreRecord, StoreState};
-
-/// The feature bits by which a store of release 0.2 is recognized. That release has no bit of its own.
-const FEATURES_0_2: u64 = FEATURE_AUTHORS
-    | FEATURE_CREDENTIALS
-    | FEATURE_DEEP_TXNS
-    | FEATURE_DEMOTION
-    | FEATURE_FOLLOWS
-    | FEATURE_LIMITS
-    | FEATURE_MOVES
-    | FEATURE_OPERATORS
-    | FEATURE_PLACEMENT
-    | FEATURE_RECOVERY
-    | FEATURE_RETIRED_GROUPS
-    | FEATURE_VOTER_SWAPS;
 
 /// The release whose formats and commands a cluster may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,15 +38,15 @@ impl ClusterVersion {
         [Self::V0_3, Self::V0_4, Self::V0_5].into_iter().find(|version| *version as u32 == minor)
     }
 
-    /// Returns the [feature bits](pontoon_transport::FEATURES) of a store that supports the version.
+    /// Returns the [feature bits](features) of a store that supports the version.
     #[doc(hidden)]
     #[must_use]
     pub fn features(self) -> u64 {
         match self {
-            Self::V0_2 => FEATURES_0_2,
-            Self::V0_3 => FEATURES_0_2 | FEATURE_VERSION_0_3,
-            Self::V0_4 => FEATURES_0_2 | FEATURE_VERSION_0_3 | FEATURE_VERSION_0_4,
-            Self::V0_5 => Self::V0_4.features() | FEATURE_VERSION_0_5,
+            Self::V0_2 => features::RELEASE_0_2,
+            Self::V0_3 => features::RELEASE_0_2 | features::VERSION_0_3,
+            Self::V0_4 => features::RELEASE_0_2 | features::VERSION_0_3 | features::VERSION_0_4,
+            Self::V0_5 => Self::V0_4.features() | features::VERSION_0_5,
         }
     }
 
@@ -156,12 +137,10 @@ impl ControlCommand {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_transport::FEATURES;
-
     use super::super::commands::{MetaCommand, meta_command::Change};
     use super::*;
 
-    const OLD: u64 = FEATURES & !FEATURE_VERSION_0_5;
+    const OLD: u64 = features::SUPPORTED & !features::VERSION_0_5;
 
     fn store(store: u64, features: u64) -> StoreRecord {
         let (name, peer_address) = (format!("n{store}"), format!("n{store}:1"));
@@ -186,13 +165,13 @@ mod tests {
 
     #[test]
     fn the_version_rises_only_by_a_command_once_every_store_supports_it() {
-        let mut registry = cluster([FEATURES, OLD, FEATURES]);
+        let mut registry = cluster([features::SUPPORTED, OLD, features::SUPPORTED]);
         assert!(finalize(&mut registry).contains("the store n2 has not announced"));
-        apply(&mut registry, Change::AnnounceStore(store(2, FEATURES)));
+        apply(&mut registry, Change::AnnounceStore(store(2, features::SUPPORTED)));
         assert_eq!(registry.version(), ClusterVersion::V0_2);
         apply(&mut registry, Change::AddStore(store(4, 0)));
         assert!(finalize(&mut registry).contains("n4"), "the release of a joining store is unknown");
-        apply(&mut registry, Change::AnnounceStore(store(4, FEATURES)));
+        apply(&mut registry, Change::AnnounceStore(store(4, features::SUPPORTED)));
         assert_eq!(finalize(&mut registry), "");
         assert_eq!(registry.version(), ClusterVersion::V0_5);
         apply(&mut registry, Change::AddStore(store(5, 0)));
@@ -203,11 +182,11 @@ mod tests {
     #[test]
     fn the_finalization_of_the_previous_release_still_applies_and_never_lowers_the_version() {
         let previous = ControlCommand::finalize_oldest().to_bytes();
-        let mut registry = cluster([OLD, FEATURES, OLD]);
+        let mut registry = cluster([OLD, features::SUPPORTED, OLD]);
         assert!(registry.apply(&previous).is_done());
         assert_eq!(registry.version(), ClusterVersion::V0_4);
         for id in [1, 3] {
-            apply(&mut registry, Change::AnnounceStore(store(id, FEATURES)));
+            apply(&mut registry, Change::AnnounceStore(store(id, features::SUPPORTED)));
         }
         assert_eq!(finalize(&mut registry), "");
         assert!(registry.apply(&previous).is_done());
@@ -217,13 +196,13 @@ mod tests {
     #[test]
     fn a_cluster_is_new_until_a_store_runs_an_earlier_release() {
         let after = |features| {
-            let mut registry = cluster([FEATURES, features, FEATURES]);
-            apply(&mut registry, Change::AnnounceStore(store(2, FEATURES)));
+            let mut registry = cluster([features::SUPPORTED, features, features::SUPPORTED]);
+            apply(&mut registry, Change::AnnounceStore(store(2, features::SUPPORTED)));
             let registry = Registry::decode(&registry.encode_to_vec()).expect("decodes");
             (registry.is_new(), registry.has_only_run_this_release())
         };
-        assert_eq!(after(FEATURES), (true, true));
+        assert_eq!(after(features::SUPPORTED), (true, true));
         assert_eq!(after(OLD), (true, false));
-        assert_eq!(after(FEATURES_0_2), (false, false));
+        assert_eq!(after(features::RELEASE_0_2), (false, false));
     }
 }

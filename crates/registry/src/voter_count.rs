@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_transport::FEATURE_DEMOTION;
+use pontoon_proto::peer::features;
 
 use super::AUDIT_NAME;
 use super::records::{GroupRecord, Registry, StoreRecord, StoreState, VOTERS_MAX};
@@ -38,7 +38,7 @@ impl Registry {
         // replay the log. A store that is only reserved has no data directory id (`lineage`) yet.
         let mut started = self.stores.values().filter(|store| store.lineage != 0);
         self.sites.demotes
-            || (self.sites.has_zones() && started.all(|store| store.features & FEATURE_DEMOTION != 0))
+            || (self.sites.has_zones() && started.all(|store| store.features & features::DEMOTION != 0))
     }
 
     /// Returns whether the cluster's first demotion of a voter must wait because a store is joining. That

@@ -11,7 +11,6 @@ use crate::batch::GroupWrite;
 
 mod entry;
 mod primitive;
-pub(crate) mod syndrome;
 
 pub(crate) use self::entry::*;
 pub(crate) use self::primitive::*;

@@ -16,7 +16,6 @@ use crate::journal::blocks::BLOCK;
 
 pub mod memory;
 pub(crate) mod overlay;
-pub(crate) mod unreadable;
 
 /// A flat directory of files. File names contain no path separators.
 pub trait Disk: Send + Sync + fmt::Debug {
@@ -155,7 +154,7 @@ pub(crate) fn read_small(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Res
         Err(e) => return Err(e),
     };
     let mut bytes = vec![0; file.len()?.min(bytes_max) as usize];
-    unreadable::read_around_damage(&mut bytes, |at, out| file.read_at(at, out))?;
+    pontoon_platform::internal::disk::read_around_damage(&mut bytes, |at, out| file.read_at(at, out))?;
     Ok(Some(bytes))
 }
 
@@ -327,7 +326,7 @@ impl RealFile {
             let chunk = &mut buffer[..(len - offset).min(REWRITE_CHUNK_BYTES as u64) as usize];
             match self.file.read_exact_at(chunk, offset) {
                 // Recovery finds the damage.
-                Err(error) if unreadable::is_unreadable(&error) => continue,
+                Err(error) if pontoon_platform::internal::disk::is_unreadable(&error) => continue,
                 read => read?,
             }
             self.file.write_all_at(chunk, offset)?;

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::unreadable::is_unreadable;
+use pontoon_platform::internal::disk::is_unreadable;
 
 /// Remedy for a data directory that can no longer be trusted. The other stores may be damaged too, or there may be none.
 pub(crate) const REPLACE: &str = "keep this data directory, which may hold the only copy of some data, and replace the store with a new one";

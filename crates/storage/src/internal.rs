@@ -1,5 +1,4 @@
 //! Items that only Pontoon's other crates need. They are not offered to users, and may change in any release.
 
-pub use crate::disk::unreadable::{is_unreadable, read_around_damage};
 pub use crate::log_store::{last_sync_micros, open_approved};
 pub use crate::records::dry_run::{DryRun, dry_run};

@@ -142,8 +142,6 @@ mod state;
 mod stats;
 
 pub use batch::{Batch, BatchSeq, GroupState, GroupWrite};
-#[doc(hidden)]
-pub use codec::syndrome::flipped_bit;
 pub use config::Options;
 pub use damage::Damage;
 #[doc(hidden)]
@@ -155,5 +153,6 @@ pub use metadata::header::Header;
 pub use pontoon_platform::internal::sharing::background;
 pub use recovery::{RecoveryReport, TornTail};
 pub use scrub::Scrub;
+#[doc(inline)]
 pub use space::{NoSpace, Space, SpaceReport};
 pub use stats::Stats;

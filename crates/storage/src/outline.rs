@@ -17,8 +17,9 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use pontoon_platform::internal::disk::read_around_damage;
+
 use crate::codec::{self, Decoder};
-use crate::disk::unreadable::read_around_damage;
 use crate::disk::{self, Disk, DiskFile};
 
 /// The beginning of the names of all outlines.

@@ -13,6 +13,7 @@ use std::io;
 use std::sync::Arc;
 
 use pontoon_platform::hash::{RandomState, process_salt};
+use pontoon_platform::internal::disk::is_unreadable;
 use pontoon_platform::time::Instant;
 
 use crate::codec;
@@ -22,7 +23,6 @@ use crate::cold::{self, Changes, Cold};
 use crate::config::Options;
 use crate::damage::DamageTracker;
 use crate::disk::Disk;
-use crate::disk::unreadable::is_unreadable;
 use crate::erasure::Erasure;
 use crate::error::OpenError;
 use crate::journal::batch_cache::BatchCache;

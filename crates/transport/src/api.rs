@@ -109,103 +109,6 @@ impl From<(GroupId, Message)> for OutboundMessage {
     }
 }
 
-/// Bit of [`Inbound::features`]: the store's followers send flow-control reports ([`Report`]) to their
-/// leaders.
-pub const FEATURE_REPORTS: u64 = 1;
-/// Bit of [`Inbound::features`]: the store accepts coalesced heartbeats.
-pub const FEATURE_COALESCED_HEARTBEATS: u64 = 1 << 1;
-/// Bit of [`Inbound::features`]: the store supports credit-based flow control on the connection that carries
-/// log entries.
-pub const FEATURE_CREDITS: u64 = 1 << 2;
-/// Bit of [`Inbound::features`]: the store accepts large messages in fragments on the connection that carries
-/// log entries.
-pub const FEATURE_FRAGMENTS: u64 = 1 << 3;
-/// Bit of [`Inbound::features`]: the store accepts append acknowledgements in the coalesced heartbeats of
-/// [`FEATURE_COALESCED_HEARTBEATS`].
-pub const FEATURE_ACKNOWLEDGEMENTS: u64 = 1 << 4;
-/// Bit of [`Inbound::features`]: the store's leaders send a snapshot when a follower whose state machine has
-/// lost its data requests one ([`StateWanted`]).
-pub const FEATURE_STATES: u64 = 1 << 5;
-/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
-/// soft-deleted groups, which can be restored.
-pub const FEATURE_RETIRED_GROUPS: u64 = 1 << 6;
-/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports admin API
-/// users and private keyspaces.
-pub const FEATURE_OPERATORS: u64 = 1 << 7;
-/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
-/// per-keyspace limits.
-pub const FEATURE_LIMITS: u64 = 1 << 8;
-/// Bit of [`Inbound::features`]: the store's keyspaces support a live import, which copies the writes of a
-/// running etcd.
-pub const FEATURE_FOLLOWS: u64 = 1 << 9;
-/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports replica
-/// moves. A move names the replica to remove once its replacement has joined.
-pub const FEATURE_MOVES: u64 = 1 << 10;
-/// Bit of [`Inbound::features`]: the store's replicas refuse to vote for a short time after each message from
-/// their leader, which leader leases rely on. It is set only if the application [announces
-/// it](crate::Transport::announce).
-pub const FEATURE_VOTE_SUPPRESSION: u64 = 1 << 11;
-/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports zones,
-/// draining of stores and keyspace settings.
-pub const FEATURE_PLACEMENT: u64 = 1 << 12;
-/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
-/// per-keyspace client certificates and join tokens.
-pub const FEATURE_CREDENTIALS: u64 = 1 << 13;
-/// Bit of [`Inbound::features`]: the store's keyspaces (etcd databases) can record the author of each write:
-/// its authenticated identity and its time.
-pub const FEATURE_AUTHORS: u64 = 1 << 14;
-/// Bit of [`Inbound::features`]: the store applies transactions that are nested more than 49 levels deep.
-pub const FEATURE_DEEP_TXNS: u64 = 1 << 20;
-/// Bit of [`Inbound::features`]: the store supports demoting voters of the registry (the Raft group that
-/// holds the cluster metadata) to learners.
-pub const FEATURE_DEMOTION: u64 = 1 << 21;
-/// Bit of [`Inbound::features`]: the host responds to a [`ReplicaCheck`]. It is not part of [`FEATURES`], because only
-/// the host can announce it.
-#[doc(hidden)]
-pub const FEATURE_REPLICA_CHECKS: u64 = 1 << 22;
-/// Bit of [`Inbound::features`]: the store can complete or revert a move that has swapped two voters in one joint
-/// configuration.
-pub const FEATURE_VOTER_SWAPS: u64 = 1 << 23;
-/// Bit of [`Inbound::features`]: the store supports announced restores, standby copies and fenced keyspaces.
-pub const FEATURE_RECOVERY: u64 = 1 << 26;
-/// Bit of [`Inbound::features`]: the store receives several small snapshots at once.
-pub(crate) const FEATURE_SMALL_SNAPSHOTS: u64 = 1 << 31;
-/// Bit of [`Inbound::features`]: the store lets a forwarded `Lock` or `Campaign` take over the key of its earlier attempt, and
-/// never deletes a key that was taken over. The bits from 32 to 47 are reserved for releases.
-pub const FEATURE_RESUMED_CALLS: u64 = 1 << 48;
-/// Bit of [`Inbound::features`]: the store supports the cluster version 0.3. Each later release adds the next higher bit for
-/// all its formats and commands; other bits only negotiate what two stores send each other. The handshake refuses a store
-/// without this bit.
-pub const FEATURE_VERSION_0_3: u64 = 1 << 32;
-/// Bit of [`Inbound::features`]: the store supports the cluster version 0.4.
-pub const FEATURE_VERSION_0_4: u64 = 1 << 33;
-/// Bit of [`Inbound::features`]: the store supports the cluster version 0.5.
-pub const FEATURE_VERSION_0_5: u64 = 1 << 34;
-/// The features that this version always supports. Release 0.4 still tests the bits of earlier releases.
-pub const FEATURES: u64 = FEATURE_REPORTS
-    | FEATURE_VERSION_0_5
-    | FEATURE_VERSION_0_4
-    | FEATURE_VERSION_0_3
-    | FEATURE_SMALL_SNAPSHOTS
-    | FEATURE_VOTER_SWAPS
-    | FEATURE_PLACEMENT
-    | FEATURE_DEEP_TXNS
-    | FEATURE_DEMOTION
-    | FEATURE_RECOVERY
-    | FEATURE_AUTHORS
-    | FEATURE_COALESCED_HEARTBEATS
-    | FEATURE_CREDITS
-    | FEATURE_FRAGMENTS
-    | FEATURE_ACKNOWLEDGEMENTS
-    | FEATURE_STATES
-    | FEATURE_RETIRED_GROUPS
-    | FEATURE_OPERATORS
-    | FEATURE_CREDENTIALS
-    | FEATURE_LIMITS
-    | FEATURE_RESUMED_CALLS
-    | FEATURE_FOLLOWS
-    | FEATURE_MOVES;
-
 /// The receiving store's response to a [`RelayedProposal`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProposalReply {
@@ -318,9 +221,10 @@ pub trait Inbound: Send + Sync + 'static {
         let _ = (from, groups);
     }
 
-    /// Reports the feature bits of `store` (the `FEATURE_*` constants, such as [`FEATURE_CREDITS`]) whenever
+    /// Reports the [feature bits](pontoon_proto::peer::features) of `store` whenever
     /// the control connection to it opens, before [`Inbound::link_up`]. They may include bits unknown to this
     /// version.
+    #[doc(hidden)]
     fn features(&self, store: StoreId, features: u64) {
         let _ = (store, features);
     }

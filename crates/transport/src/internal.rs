@@ -10,7 +10,6 @@ use crate::outbound::lane::lock;
 use crate::status::LinkErrorKind;
 use crate::transport::Transport;
 
-pub use crate::api::FEATURE_RESUMED_CALLS;
 pub use crate::link_reports::LinkTrouble;
 pub use crate::outages::{Outage, Outages};
 pub use crate::release::{check_release, require_release};

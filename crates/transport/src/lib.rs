@@ -140,16 +140,12 @@ mod transport;
 mod tunnel;
 mod wire;
 
-pub use api::{
-    EntrySource, FEATURE_ACKNOWLEDGEMENTS, FEATURE_AUTHORS, FEATURE_COALESCED_HEARTBEATS,
-    FEATURE_CREDENTIALS, FEATURE_CREDITS, FEATURE_DEEP_TXNS, FEATURE_DEMOTION, FEATURE_FOLLOWS,
-    FEATURE_FRAGMENTS, FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_RECOVERY,
-    FEATURE_REPORTS, FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURE_VERSION_0_3, FEATURE_VERSION_0_4,
-    FEATURE_VERSION_0_5, FEATURE_VOTE_SUPPRESSION, FEATURE_VOTER_SWAPS, FEATURES, Inbound, OnDisk,
-    OutboundMessage, ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted,
-};
 #[doc(hidden)]
-pub use api::{FEATURE_REPLICA_CHECKS, ReplicaCheck};
+pub use api::ReplicaCheck;
+pub use api::{
+    EntrySource, Inbound, OnDisk, OutboundMessage, ProposalOutcome, ProposalReply, RelayedProposal, Report,
+    StateWanted,
+};
 pub use config::{Limits, TransportConfig};
 pub use error::{NotQueued, PeerRejected, QueueFull, Refused, WireError};
 pub use event::Event;

@@ -7,18 +7,19 @@
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
-use crate::api::{FEATURE_VERSION_0_3, FEATURES};
+use pontoon_proto::peer::features;
+
 use crate::shared::Shared;
 use crate::transport::Transport;
 
 /// The minor number of this release.
-pub(crate) const OWN_RELEASE: u32 = release_of(FEATURES);
+pub(crate) const OWN_RELEASE: u32 = release_of(features::SUPPORTED);
 /// The minor number of the earliest release that can be a peer.
 pub(crate) const PREVIOUS_RELEASE: u32 = OWN_RELEASE - 1;
 
 /// Returns the minor number of a store's release. Each release since 0.3 sets the next higher bit; all earlier ones count as 0.2.
 pub(crate) const fn release_of(features: u64) -> u32 {
-    2 + (features / FEATURE_VERSION_0_3).trailing_ones()
+    2 + (features / features::VERSION_0_3).trailing_ones()
 }
 
 /// Checks that the store `name`, with these feature bits, may join a cluster or be a peer in it. `cluster_version` is a minor

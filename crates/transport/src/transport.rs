@@ -10,6 +10,7 @@ use pontoon_measure::Times;
 use pontoon_measure::log_limit::LogLimit;
 use pontoon_platform::hash::RandomState;
 use pontoon_platform::time::Instant;
+use pontoon_proto::peer::features;
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::net::TcpListener;
@@ -19,8 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::api::{
-    EntrySource, FEATURES, Inbound, OutboundMessage, ProposalReply, RelayedProposal, ReplicaCheck, Report,
-    StateWanted,
+    EntrySource, Inbound, OutboundMessage, ProposalReply, RelayedProposal, ReplicaCheck, Report, StateWanted,
 };
 use crate::config::TransportConfig;
 use crate::error::{NotQueued, QueueFull};
@@ -66,7 +66,7 @@ impl Transport {
         let names = Names::of(&config.name);
         let shared = Shared {
             incarnation: RandomState::new().hash_one(config.store.0),
-            features: AtomicU64::new(FEATURES),
+            features: AtomicU64::new(features::SUPPORTED),
             cluster_version: AtomicU32::new(0),
             hellos: AtomicU64::new(0),
             started: Instant::now(),
@@ -296,7 +296,7 @@ impl Transport {
         self.shared.handle.spawn(snapshot::send::run(shared, to, group, message, reader));
     }
 
-    /// Adds `features` to the [`FEATURES`] that this store advertises in future handshakes.
+    /// Adds `features` to the bits that this store advertises in future handshakes.
     pub fn announce(&self, features: u64) {
         self.shared.features.fetch_or(features, Ordering::Relaxed);
     }

@@ -5,11 +5,12 @@ use crate::common;
 use std::sync::atomic::Ordering;
 
 use common::*;
+use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::message::Message;
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
-use pontoon_transport::{Direction, FEATURE_CREDITS, Lane, ProposalOutcome};
+use pontoon_transport::{Direction, Lane, ProposalOutcome};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -159,7 +160,7 @@ fn invalid_fragments_close_the_stream(server: Server) {
         ("a gap", pb::LaneKind::Log, 0, vec![frame(vec![piece(1, 0, 1000, 10), piece(1, 11, 0, 10)])]),
         ("too many at a time", pb::LaneKind::Log, 0, many),
         // A stream starts with 256 KiB of flow-control credit, which does not cover this message.
-        ("no credit", pb::LaneKind::Log, FEATURE_CREDITS, vec![frame(vec![piece(1, 0, 3 << 20, 10)])]),
+        ("no credit", pb::LaneKind::Log, features::CREDITS, vec![frame(vec![piece(1, 0, 3 << 20, 10)])]),
         ("an impossible length", pb::LaneKind::Log, 0, vec![frame(vec![piece(1, 0, u64::MAX, 10)])]),
         ("another lane", pb::LaneKind::Control, 0, vec![frame(vec![piece(1, 0, 1000, 10)])]),
     ];

@@ -3,15 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_proto::peer::v1::peer_server::{Peer, PeerServer};
 use pontoon_raft_core::types::StoreId;
 use pontoon_transport::internal::require_release;
-use pontoon_transport::{
-    Direction, FEATURE_VERSION_0_4, FEATURE_VERSION_0_5, FEATURES, Lane, LinkErrorKind, incoming,
-    server_builder,
-};
+use pontoon_transport::{Direction, Lane, LinkErrorKind, incoming, server_builder};
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
@@ -21,8 +19,8 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::common::{CLUSTER, Server, Store, TIMEOUT, eventually};
 use crate::hello::{RawStream, hello, runtime};
 
-const RELEASE_0_4: u64 = FEATURES & !FEATURE_VERSION_0_5;
-const RELEASE_0_3: u64 = RELEASE_0_4 & !FEATURE_VERSION_0_4;
+const RELEASE_0_4: u64 = features::SUPPORTED & !features::VERSION_0_5;
+const RELEASE_0_3: u64 = RELEASE_0_4 & !features::VERSION_0_4;
 
 const UNSUPPORTED: &str =
     "the store n2 runs release 0.3, which does not work with 0.5; upgrade every store to 0.4 first";
@@ -58,7 +56,7 @@ fn a_lane_from_an_earlier_release_is_closed_and_refused() {
         assert_eq!(tokio::time::timeout(std::time::Duration::from_secs(5), connected.over()).await, Ok(true));
         require_release(&store.transport, 4);
         assert_eq!(refusal(RELEASE_0_4).await, (pb::Refusal::Version, FINALIZED.to_owned()));
-        assert_eq!(refusal(FEATURES).await.0, pb::Refusal::Unspecified);
+        assert_eq!(refusal(features::SUPPORTED).await.0, pb::Refusal::Unspecified);
     });
 }
 
@@ -78,7 +76,8 @@ fn a_tunnel_from_an_earlier_release_is_closed_and_refused() {
             stop.ok_or_else(|| String::from_utf8(reason).unwrap())
         };
         assert_eq!(open(RELEASE_0_3).await.unwrap_err(), UNSUPPORTED);
-        let (previous, current) = (open(RELEASE_0_4).await.unwrap(), open(FEATURES).await.unwrap());
+        let (previous, current) =
+            (open(RELEASE_0_4).await.unwrap(), open(features::SUPPORTED).await.unwrap());
         assert!(!previous.is_cancelled());
         require_release(&store.transport, 5);
         assert!(previous.is_cancelled() && !current.is_cancelled());
@@ -164,7 +163,7 @@ fn an_earlier_release_gets_no_lane_and_no_call_until_it_is_upgraded() {
     require_release(&store.transport, 5);
     is_refused(FINALIZED);
 
-    features.store(FEATURES, Ordering::SeqCst);
+    features.store(features::SUPPORTED, Ordering::SeqCst);
     store.wait_up(OTHER);
     assert_eq!(call(false), Ok(()));
 }

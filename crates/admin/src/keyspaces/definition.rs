@@ -8,14 +8,15 @@ use pontoon_node::meta::meta_command::{
     Change, CloseGroup, ConfigureGroup, CreateGroup, CreateGroupWithin, LimitGroup,
 };
 use pontoon_node::meta::{
-    GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, Registry, check_definition,
-    check_group_name, check_limits, initial_settings, stored_definition,
+    GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, REPLICAS_DEFAULT, Registry,
+    check_definition, check_group_name, check_limits, check_replica_limit, initial_settings,
+    stored_definition,
 };
 use pontoon_proto::v1 as api;
 use tonic::{Extensions, Status};
 
 use crate::AdminService;
-use crate::groups::{REPLICAS_DEFAULT, noun};
+use crate::groups::noun;
 use crate::logs::check_log_change;
 
 /// The checks that a creation skips, for a definition that comes from another cluster.
@@ -82,6 +83,12 @@ impl AdminService {
     ) -> Result<MetaReply, Status> {
         let api::NewKeyspace { name, replicas, limits, closed, settings, certificates } = definition;
         if let Err(error) = check_group_name(name).and_then(|()| check_definition(definition)) {
+            return Ok(refused(error));
+        }
+        // A restore keeps a higher count, which releases up to 0.4 have accepted.
+        if !leniency.settings
+            && let Err(error) = check_replica_limit(*replicas)
+        {
             return Ok(refused(error));
         }
         if self.engine.is_taken_over() {
@@ -164,6 +171,8 @@ impl AdminService {
             check_log_change(&change).map_err(Status::invalid_argument)?;
         }
         let KeyspaceChange { settings, limits, closed } = change;
+        let replicas = settings.as_ref().and_then(|settings| settings.replicas);
+        replicas.map_or(Ok(()), check_replica_limit).map_err(Status::invalid_argument)?;
         limits.as_ref().map_or(Ok(()), check_limits).map_err(Status::invalid_argument)?;
         if let Some(parent) = settings.as_ref().and_then(|settings| settings.shard_of.as_ref()) {
             self.check_shard_of(name, parent)?;

@@ -14,6 +14,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
+use pontoon_node::meta::REPLICAS_DEFAULT;
 use pontoon_node::meta::internal::parent_name;
 use pontoon_node::meta::{AUDIT_NAME, stored_definition};
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
@@ -32,9 +33,6 @@ const MAGIC: &[u8; 7] = b"PNDEFN\0";
 const VERSION: u8 = 1;
 /// The size of the trailer after a definition: its length, the magic and the version.
 const END_BYTES: usize = 4 + MAGIC.len() + 1;
-/// The replica count of a keyspace that was created without one.
-const REPLICAS_DEFAULT: u32 = 3;
-
 /// Changes to a saved definition. The default changes nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Overrides {

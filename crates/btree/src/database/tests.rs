@@ -237,7 +237,7 @@ fn a_range_is_dropped_without_reading_it_and_stays_readable_in_a_snapshot() {
 
 #[test]
 fn a_repeated_defragmentation_waits_for_the_background_budget() {
-    use pontoon_storage::background::Priority;
+    use pontoon_platform::internal::sharing::background::Priority;
 
     let dir = tempfile::tempdir().unwrap();
     let (db, began) = (Database::create(dir.path(), SMALL).unwrap(), std::time::Instant::now());

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use pontoon_node::meta::REPLICAS_MAX;
 use pontoon_node::meta::canonical_host;
 use pontoon_proto::v1::{AutoCompaction, KeyspaceLimits, KeyspaceSettings, NewKeyspace, ServiceClass};
 use serde::Serialize;
@@ -60,8 +61,10 @@ pub(crate) static SETTINGS: &[Setting] = &[
         value_name: "N",
         help: "The number of replicas, from 1 to 9; a new keyspace gets 3, or one on each store if there are fewer",
         parse: |text, to| {
-            let count = text.parse().ok().filter(|count| (1..=9).contains(count));
-            count.map(|count| to.replicas = count).ok_or_else(|| "write a number from 1 to 9".to_owned())
+            let count = text.parse().ok().filter(|count| (1..=REPLICAS_MAX).contains(count));
+            count
+                .map(|count| to.replicas = count)
+                .ok_or_else(|| format!("write a number from 1 to {REPLICAS_MAX}"))
         },
     },
     Setting {

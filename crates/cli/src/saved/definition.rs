@@ -2,6 +2,7 @@
 
 use clap::Args;
 use pontoon_archive::Overrides;
+use pontoon_node::meta::REPLICAS_MAX;
 
 use crate::keyspace::setting_flags::{RESTORE, SettingFlags};
 
@@ -9,7 +10,7 @@ use crate::keyspace::setting_flags::{RESTORE, SettingFlags};
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DefinitionArgs {
     /// The number of replicas [default: as saved, or three]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(REPLICAS_MAX)))]
     replicas: Option<u32>,
 
     /// Restrict the keyspace to operators, its owners and its certificates, before it has any data [default: if the cluster has an admin]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use pontoon_cluster::{Endpoint, HostPort, one_line};
+use pontoon_node::meta::REPLICAS_DEFAULT;
 use pontoon_proto::v1::{
     IdentityRequest, KickStoreRequest, LeaveRequest, ListMovesRequest, ListMovesResponse, ListStoresRequest,
     ListStoresResponse, MemberPhase, Move, StoreState, StoreSummary,
@@ -20,8 +21,6 @@ use crate::output::{Hex, note, table};
 use crate::progress::Progress;
 use crate::units;
 
-/// The default replica count of a keyspace.
-const REPLICAS_DEFAULT: usize = 3;
 /// The polling interval for replica moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A removal without progress for this long has its reason printed.
@@ -108,7 +107,7 @@ fn removal_prompt(store: &StoreSummary, stores: &[StoreSummary]) -> String {
     let runs = if store.alive { "runs" } else { "does not answer" };
     let replicas = match store.replicas {
         0 => "It has no replicas.".to_owned(),
-        n if stay >= REPLICAS_DEFAULT => format!("Its {n} replicas move to the {stay} others."),
+        n if stay >= REPLICAS_DEFAULT as usize => format!("Its {n} replicas move to the {stay} others."),
         // Fewer stores remain than a keyspace has replicas by default. Each already holds a replica of such a
         // keyspace, so the removed store's replica has nowhere to move.
         n => format!(

@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use pontoon_node::meta::{Registry, RegistryMachine, StoreRecord};
 use pontoon_node::state_machine::StateMachine as _;
 use pontoon_platform::task::spawn_blocking;
+use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1::membership_client::MembershipClient;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_raft_core::types::StoreId;
@@ -145,7 +146,7 @@ async fn ask(
         client_address: client.to_owned(),
     };
     let mut request = Request::new(request);
-    request.metadata_mut().insert(FEATURES_METADATA, pontoon_transport::FEATURES.into());
+    request.metadata_mut().insert(FEATURES_METADATA, features::SUPPORTED.into());
     if let Some(token) = token.and_then(|token| token.text().parse().ok()) {
         request.metadata_mut().insert(TOKEN_METADATA, token);
     }

@@ -52,12 +52,12 @@ fn migrate(dir: &Path, list: Option<&str>, limits: db::Options) -> Result<(), St
     // fjall panics on damaged files, so treat a panic as an error.
     let copied = catch_unwind(AssertUnwindSafe(|| copy(dir, last_batch, limits)));
     copied.unwrap_or_else(|_| Err(panicked())).map_err(|error| {
-        match &error {
-            StoreError::Engine(fjall::Error::Io(e)) if e.kind() == ErrorKind::StorageFull => {
+        match std::error::Error::source(&error) {
+            Some(cause) if error.io_kind() == Some(ErrorKind::StorageFull) => {
                 let help = "the upgrade of the data format needs free space for one copy of the live data; the old \
                             files are intact, so free some space and start the store again, or start the previous \
                             release";
-                io::Error::new(ErrorKind::StorageFull, format!("{e}; {help}")).into()
+                io::Error::new(ErrorKind::StorageFull, format!("{cause}; {help}")).into()
             }
             _ => error,
         }
@@ -69,14 +69,14 @@ fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), 
     tracing::info!(dir = %dir.display(), "migrating the key-value engine to format 2; this is safe to interrupt");
     // Open fjall without worker threads, so that it neither flushes nor compacts, and needs no additional disk space.
     let builder = fjall::Database::builder(dir).worker_threads_unchecked(0).cache_size(8 << 20);
-    let old = builder.max_cached_files(Some(limits.open_files_max.max(10))).open()?;
+    let old = builder.max_cached_files(Some(limits.open_files_max.max(10))).open().map_err(converted)?;
     let mut tables = Vec::new();
     for table in Table::ALL {
         // Check that the table exists, because fjall would otherwise silently create an empty one.
         if !old.keyspace_exists(table.name()) {
             return Err(StoreError::damaged(format!("its table {} is missing", table.name())));
         }
-        let source = old.keyspace(table.name(), Default::default)?;
+        let source = old.keyspace(table.name(), Default::default).map_err(converted)?;
         // fjall syncs its journal before it flushes a table, so a table that is ahead of the journal means
         // lost writes.
         if last_batch.is_some() && source.tree.get_highest_persisted_seqno() > last_batch {
@@ -89,7 +89,7 @@ fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), 
     // From here on, fjall's lock keeps other processes out. An interrupted migration may have left a partial copy.
     Database::delete(dir)?;
     let source = Source { snapshot: old.snapshot(), tables };
-    space::check(dir, &source, old.disk_space()?)?;
+    space::check(dir, &source, old.disk_space().map_err(converted)?)?;
     let copied = catch_unwind(AssertUnwindSafe(|| write_copy(dir, &source, limits)));
     let (records, after_bytes) = copied.unwrap_or_else(|_| Err(panicked())).inspect_err(|_| {
         // Delete the copy only if the old files still count: writing the marker may fail after its rename.
@@ -99,9 +99,20 @@ fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), 
             tracing::warn!(%error, "cannot delete the partial copy of a failed migration");
         }
     })?;
-    let (before_mib, after_mib) = (old.disk_space()? >> 20, after_bytes >> 20);
+    let (before_mib, after_mib) = (old.disk_space().map_err(converted)? >> 20, after_bytes >> 20);
     tracing::info!(records, before_mib, after_mib, elapsed = ?began.elapsed(), "migrated the key-value engine to format 2");
     Ok(())
+}
+
+/// Converts an error of fjall, whose own text is a debug dump.
+fn converted(error: fjall::Error) -> StoreError {
+    match error {
+        fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => error.into(),
+        fjall::Error::Locked => StoreError::locked(),
+        fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => StoreError::stopped(),
+        // That includes version errors, because `format.rs` has already rejected newer formats.
+        other => StoreError::damaged(format!("its files of the previous format cannot be read ({other:?})")),
+    }
 }
 
 fn panicked() -> StoreError {
@@ -123,7 +134,7 @@ impl Source {
         let mut unused_slots = BTreeSet::new();
         for (table, source) in &self.tables {
             for record in self.snapshot.iter(source) {
-                let (key, value) = record.into_inner()?;
+                let (key, value) = record.into_inner().map_err(converted)?;
                 if *table != Table::Meta {
                     if unused_slots.contains(&keys::slot_of(&key)?) {
                         continue;

@@ -91,8 +91,7 @@ impl Current {
 
 const FLAG_DELETION: u8 = 1;
 const FLAG_SUPERSEDES: u8 = 2;
-/// Marks a version that records who wrote it. Releases without `FEATURE_AUTHORS` reject a record with this
-/// flag.
+/// Marks a version that records who wrote it.
 const FLAG_AUTHOR: u8 = 4;
 
 /// One change of one key, as stored in `history`.

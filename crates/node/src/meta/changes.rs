@@ -10,9 +10,9 @@ use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_platform::fs::{self, File};
+use pontoon_platform::internal::disk::is_unreadable;
 use pontoon_raft_core::types::LogIndex;
 use pontoon_registry::Registry;
-use pontoon_storage::internal::is_unreadable;
 use prost::Message as _;
 
 use crate::state_machine::MachineError;

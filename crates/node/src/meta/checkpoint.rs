@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_platform::fs::{self, File};
+use pontoon_platform::internal::disk::is_unreadable;
 use pontoon_platform::sync::{Mutex as PlatformMutex, MutexGuard as PlatformMutexGuard};
 use pontoon_raft_core::types::LogIndex;
 use pontoon_registry::{ClusterVersion, Operators, Registry};
-use pontoon_storage::internal::is_unreadable;
 
 use super::changes::{self, Appender};
 use crate::monitoring::log_digest::LogDigest;

@@ -5,9 +5,10 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use pontoon_platform::sync::Mutex;
+use pontoon_proto::peer::features;
 use pontoon_raft_core::{GroupMap, VOTE_SUPPRESSION_MS};
 use pontoon_storage::LogStore;
-use pontoon_transport::{FEATURE_REPLICA_CHECKS, FEATURE_VOTE_SUPPRESSION, Transport, TransportConfig};
+use pontoon_transport::{Transport, TransportConfig};
 use tokio::sync::broadcast;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -102,7 +103,7 @@ impl Node {
             Arc::new(LogEntries { log: log.clone(), leads: Arc::clone(&leads) }),
             tokio::runtime::Handle::current(),
         );
-        transport.announce(FEATURE_REPLICA_CHECKS);
+        transport.announce(features::REPLICA_CHECKS);
         let problems = Problems::default();
         link_timers.attach(&transport);
         let doubts = DoubtTracker::new(&log);
@@ -209,7 +210,7 @@ impl Node {
         let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
         assert!(groups.is_empty(), "`use_leases` must be called before any group is opened");
         self.inner.leases.switch_on();
-        self.inner.transport.announce(FEATURE_VOTE_SUPPRESSION);
+        self.inner.transport.announce(features::VOTE_SUPPRESSION);
     }
 
     /// Declares that a registry supplies the initial voters of every group, and destroys removed replicas. Replicas that

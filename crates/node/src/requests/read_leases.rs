@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use pontoon_proto::peer::features;
 use pontoon_raft_core::types::StoreId;
 use pontoon_raft_core::{Group, VOTE_SUPPRESSION_MS};
 use pontoon_storage::GroupLog;
-use pontoon_transport::FEATURE_VOTE_SUPPRESSION;
 
 use crate::group_host::GroupHost;
 use crate::peers::features::Features;
@@ -53,7 +53,7 @@ impl Leases {
         // restarted with leases disabled.
         let promises = |store| {
             linked.contains(&store)
-                && self.features.of(store).is_some_and(|has| has & FEATURE_VOTE_SUPPRESSION != 0)
+                && self.features.of(store).is_some_and(|has| has & features::VOTE_SUPPRESSION != 0)
         };
         let all_promise = host.core.followers().all(|follower| promises(follower.id.store));
         host.core.use_short_leases(all_promise && !host.flow.needs_heartbeats());

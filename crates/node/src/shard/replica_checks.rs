@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pontoon_proto::peer::features;
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
 use pontoon_raft_core::{Group, GroupMap};
 use pontoon_storage::GroupLog;
-use pontoon_transport::{FEATURE_REPLICA_CHECKS, ReplicaCheck, Transport};
+use pontoon_transport::{ReplicaCheck, Transport};
 use tokio::sync::watch;
 
 use crate::error::ReplicaProblem;
@@ -40,7 +41,7 @@ fn excludes(core: &Group<GroupLog>, replica: ReplicaId) -> bool {
 }
 
 fn is_unchecked(features: &Features, store: StoreId) -> bool {
-    features.of(store).is_some_and(|features| features & FEATURE_REPLICA_CHECKS == 0)
+    features.of(store).is_some_and(|features| features & features::REPLICA_CHECKS == 0)
 }
 
 impl ReplicaChecks {

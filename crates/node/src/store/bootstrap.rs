@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pontoon_measure::log_limit::LogLimit;
+use pontoon_proto::peer::features;
 use pontoon_raft_core::types::StoreId;
 use pontoon_storage::{Header, LogStore};
+use pontoon_transport::TransportConfig;
 use pontoon_transport::calls::Caller;
-use pontoon_transport::{FEATURES, TransportConfig};
 use prost::Message as _;
 
 use super::blocking::blocking;
@@ -31,7 +32,7 @@ pub(super) fn own_record(transport: &TransportConfig) -> StoreRecord {
         store: transport.store.0,
         name: transport.store.0.to_string(),
         peer_address: transport.advertise.clone(),
-        features: FEATURES,
+        features: features::SUPPORTED,
         ..StoreRecord::default()
     }
 }

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use pontoon_testing::Random;
+use pontoon_proto::peer::features;
 
 use super::super::commands::meta_command::{CreateGroup, PromoteStore, RemoveStore, RetireGroup};
 use super::super::commands::{MetaCommand, MetaReply};
@@ -17,7 +18,7 @@ fn store(id: u64) -> StoreRecord {
         name: format!("n{id}"),
         peer_address: format!("h:{id}"),
         lineage: id,
-        features: pontoon_transport::FEATURES,
+        features: features::SUPPORTED,
         ..StoreRecord::default()
     }
 }

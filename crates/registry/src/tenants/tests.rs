@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use pontoon_transport::FEATURES;
+use pontoon_proto::peer::features;
 
 use super::super::batch::Batch;
 use super::super::commands::meta_command::{Change, CreateGroup};
@@ -21,7 +21,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(is_finalized: bool) -> Self {
-        let store = StoreRecord { store: 1, features: FEATURES, ..StoreRecord::default() };
+        let store = StoreRecord { store: 1, features: features::SUPPORTED, ..StoreRecord::default() };
         let mut cluster = Self { registry: Registry::bootstrap([store]), keys: 0, deletions: 0 };
         if is_finalized {
             cluster.finalize();

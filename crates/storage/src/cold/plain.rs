@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use pontoon_platform::internal::disk::read_around_damage;
+
 use crate::codec::{self, Decoder};
 use crate::cold::{Changes, Cold, Visit};
-use crate::disk::unreadable::read_around_damage;
 use crate::disk::{Disk, DiskFile};
 use crate::outline::{put_frame, take_frame};
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use pontoon_platform::internal::disk::read_around_damage;
 use pontoon_platform::sync::Mutex;
 
 use crate::cold::closed::Closed;
@@ -16,7 +17,6 @@ use crate::cold::plain::{self, PlainCold};
 use crate::cold::sled::{self, SledCold};
 use crate::cold::{self, Changes, Cold};
 use crate::disk::Disk;
-use crate::disk::unreadable::read_around_damage;
 
 /// Directory name of the first sled database. Each rewrite creates a new database (a generation), whose name
 /// has its number appended.

@@ -6,8 +6,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use pontoon_platform::internal::disk::read_around_damage;
+
 use crate::codec::{self, Decoder};
-use crate::disk::unreadable::read_around_damage;
 use crate::disk::{Disk, DiskFile};
 use crate::journal::record::{HEAD_BYTES, Head};
 

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::message::{Body, Entries, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::api::{FEATURE_CREDITS, ProposalOutcome, ProposalReply, RelayedProposal};
+use crate::api::{ProposalOutcome, ProposalReply, RelayedProposal};
 use crate::error::WireError;
 use crate::grpc_framing::Frames;
 use crate::inbound::handshake::{AcceptedStream, accept_hello, reserve_handshake_slot};
@@ -118,7 +119,7 @@ async fn hello(
     let mut credit = None;
     if let Ok(accepted_stream) = &mut checked
         && accepted_stream.lane == Lane::Log
-        && accepted_stream.features & FEATURE_CREDITS != 0
+        && accepted_stream.features & features::CREDITS != 0
     {
         let (account, heard) = shared.credits.open();
         accepted_stream.account = Some(account);

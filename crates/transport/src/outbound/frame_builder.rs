@@ -12,13 +12,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
 use pontoon_raft_core::types::{Entry, GroupId};
 use tokio_stream::Stream;
 
-use crate::api::{EntrySource, FEATURE_REPLICA_CHECKS, OnDisk, RelayedProposal};
+use crate::api::{EntrySource, OnDisk, RelayedProposal};
 use crate::heartbeats::{self, BEAT_BYTES, Beat};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
 use crate::link_reports::LinkReports;
@@ -313,7 +314,7 @@ impl Builder<'_> {
                 self.frame.rest.declined_transfers.push(group.0);
                 self.count(BEAT_BYTES);
             }
-            Item::Check(_) if self.features & FEATURE_REPLICA_CHECKS == 0 => {}
+            Item::Check(_) if self.features & features::REPLICA_CHECKS == 0 => {}
             Item::Check(check) => {
                 self.count(MESSAGE_BYTES + check.initial_voters.len() * 16);
                 self.frame.rest.replica_checks.push(wire::replica_check::to_wire(check));

@@ -12,6 +12,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use pontoon_proto::peer::features;
 use pontoon_raft_core::message::{AppendEntries, Body, Entries, Heartbeat, Message};
 use pontoon_raft_core::types::{
     Configuration, Entry, EntryId, GroupId, LogIndex, Payload, ReplicaId, SnapshotMeta, StoreId, Term,
@@ -27,8 +28,7 @@ use tokio::runtime::Runtime;
 pub use servers::Server;
 
 /// The feature bits without which a peer is refused as too old.
-pub const PREVIOUS_RELEASE: u64 =
-    pontoon_transport::FEATURE_VERSION_0_3 | pontoon_transport::FEATURE_VERSION_0_4;
+pub const PREVIOUS_RELEASE: u64 = features::VERSION_0_3 | features::VERSION_0_4;
 pub const CLUSTER: u64 = 0xc1;
 /// Timeout for all waits. It only ends a test that hangs, so it allows for an overloaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);

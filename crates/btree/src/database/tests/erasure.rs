@@ -113,7 +113,9 @@ fn an_erasure_removes_leaves_and_separators_while_other_owners_write() {
             db.persist().unwrap();
             assert_erased(&disk, &db, &model);
             assert!(
-                db.background().paused(pontoon_storage::background::Priority::Maintenance) > Duration::ZERO
+                db.background()
+                    .paused(pontoon_platform::internal::sharing::background::Priority::Maintenance)
+                    > Duration::ZERO
             );
         });
     }

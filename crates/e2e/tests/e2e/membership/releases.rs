@@ -1,8 +1,8 @@
 //! A finalized cluster keeps the previous release out.
 
+use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_proto::peer::v1::{Hello, HelloAck, LaneFrame, LaneKind, Refusal};
-use pontoon_transport::{FEATURE_VERSION_0_5, FEATURES};
 
 use pontoon_harness::{Cluster, Open, retry};
 
@@ -33,7 +33,7 @@ async fn a_member_that_returns_with_the_previous_release_is_refused() {
         to_store: first.store,
         name: second.name,
         lane: LaneKind::Control.into(),
-        features: FEATURES & !FEATURE_VERSION_0_5,
+        features: features::SUPPORTED & !features::VERSION_0_5,
         ..Hello::default()
     };
     let reason = "the store n2 runs release 0.4, but the cluster version is 0.5";

@@ -151,3 +151,24 @@ fn a_migration_checks_the_free_space_before_it_writes() {
         });
     }
 }
+
+#[test]
+fn no_converted_error_prints_the_name_of_a_library() {
+    use std::error::Error;
+    let full = || fjall::LsmError::Io(std::io::ErrorKind::StorageFull.into());
+    let (storage, convert) = (fjall::Error::Storage, super::converted);
+    for error in [
+        fjall::Error::Locked,
+        fjall::Error::Unrecoverable,
+        storage(full()),
+        storage(fjall::LsmError::InvalidTrailer),
+    ]
+    .map(convert)
+    {
+        for cause in std::iter::successors(Some(&error as &dyn Error), |error| (*error).source()) {
+            let text = cause.to_string();
+            assert!(!text.contains("Fjall") && !text.contains("LsmTree"), "{text}");
+        }
+    }
+    assert!(convert(storage(full())).source().is_some_and(|source| source.is::<std::io::Error>()));
+}

@@ -1,5 +1,6 @@
 use std::os::unix::fs::MetadataExt as _;
 
+use pontoon_proto::peer::features;
 use pontoon_proto::v1::KeyspaceCertificate;
 use pontoon_raft_core::types::{EntryId, Term};
 use pontoon_registry::meta_command::{Change, CreateGroup};
@@ -22,8 +23,7 @@ impl Store {
     /// Creates a store with a checkpoint of `tenants` keyspaces.
     fn new(version: ClusterVersion, tenants: u64) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let record =
-            StoreRecord { store: 1, features: pontoon_transport::FEATURES, ..StoreRecord::default() };
+        let record = StoreRecord { store: 1, features: features::SUPPORTED, ..StoreRecord::default() };
         let mut registry = Registry::bootstrap([record]);
         // The finalization, in the field 100.
         assert!(registry.apply(&[0xa0, 0x06, version as u8]).is_done());

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use pontoon_platform::internal::disk::read_around_damage;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use super::Repair;
 use crate::codec::{self, Decoder, Item};
 use crate::disk;
-use crate::disk::unreadable::read_around_damage;
 use crate::journal::outline::{self, Outline, Record};
 use crate::journal::record::{self, Found, HEAD_BYTES, Head};
 use crate::journal::segment::{self, RECORDS_AT, Start};

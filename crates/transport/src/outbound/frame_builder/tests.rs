@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::task::Waker;
 
+use pontoon_proto::peer::features;
 use pontoon_raft_core::types::{EntryId, LogIndex, Payload, ReplicaId, StoreId, Term};
 use prost::Message as _;
 
 use super::*;
-use crate::api::FEATURES;
 use crate::send_queue::QueueLimits;
 use crate::wire::fragments::{Reassembled, whole};
 
@@ -62,7 +62,7 @@ impl Fixture {
             frames: 0,
         };
         assert!(fixture.next().is_some_and(|frame| frame.hello.is_some()));
-        fixture.queue.opened(FEATURES, None);
+        fixture.queue.opened(features::SUPPORTED, None);
         fixture
     }
 

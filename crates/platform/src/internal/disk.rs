@@ -1,0 +1,9 @@
+//! What the log store and the key-value engine share about their disks: free space, and reads of damaged files.
+
+mod space;
+mod syndrome;
+mod unreadable;
+
+pub use space::{AtomicSpace, NoSpace, Space, SpaceReport};
+pub use syndrome::flipped_bit;
+pub use unreadable::{is_unreadable, read_around_damage};
