@@ -1,4 +1,5 @@
 # Shortcuts. Each recipe is a plain command that also works when typed; `just` is not needed to build, test or run.
+# `pontoon-torture` and the scripts have their own `--help`, and no recipe.
 
 # Lists the recipes.
 default:
@@ -28,33 +29,15 @@ test *arguments:
 test-all *arguments:
     cargo test --workspace --locked {{arguments}}
 
-# The test suites of other people's etcd clients (from PyPI), unchanged, against `pontoon dev`.
-foreign *suites:
-    cargo build --locked -p pontoon-server
-    crates/server/tests/foreign/run {{suites}}
-
-# Seven stores behind a load balancer under faults, with python-etcd3 and Rust's etcd-client, and beside the etcd on the PATH.
-steadiness:
-    crates/e2e/clients/run
-
 # Migration against the etcd on the PATH: a sweep over all page boundaries of its files, and random imports and exports under faults.
 etcd-interop seeds="10":
     PONTOON_SWEEP=all PONTOON_SEEDS={{seeds}} cargo test --locked -p pontoon-e2e real_etcd:: -- --nocapture
-
-# Requests, lag and bucket size of a continuous backup of 2,000 keyspaces; needs the Python package nanio. See `--help`.
-bench-backup *arguments:
-    cargo build --release --locked -p pontoon-server
-    benches/beside-etcd/backup_cost.py {{arguments}}
 
 # The web console: type checks of its scripts (needs tsc), then tests in Chromium against a mock and against real stores.
 console *flags:
     tsc -p crates/console/jsconfig.json
     cargo build --locked -p pontoon-server
     crates/console/tests/browser/run {{flags}}
-
-# Compiles the workspace with the oldest supported Rust.
-msrv:
-    .ci/check-msrv
 
 # The Helm chart and the Keyspace controller in a real kube-apiserver: all scenarios, then 200 resources. See `--help`.
 operator *flags:
@@ -73,70 +56,6 @@ kubelet:
     cargo build --locked --manifest-path operator/Cargo.toml
     crates/server/tests/foreign/kubelet.sh target/debug/pontoon operator/target/debug/pontoon-operator
 
-# Tests the alerts and the dashboard with a real Prometheus, against stores with injected faults.
-alerts:
-    cargo build -p pontoon-server --bin pontoon
-    deploy/prometheus/try
-
-# Three real stores, 32 clients, kill -9 and SIGSTOP; then every acknowledged write and the whole history is checked.
-torture seconds="60" seed="1":
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture --pontoon target/release/pontoon --seconds {{seconds}} --seed {{seed}}
-
-# Five secure stores with tenants, an operator, backups and faults, for a duration such as 2h; writes target/soak-report.html.
-soak-cluster duration="10m" *flags:
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture soak --pontoon target/release/pontoon --duration {{duration}} \
-        --report target/soak-report.html {{flags}}
-
-# Power cuts under whole stores, each on a disk that keeps only what was synced; needs root and /dev/fuse.
-power *flags:
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture power --pontoon target/release/pontoon {{flags}}
-
-# Many tenants on shared stores: control-planes (their cost) or neighbours (their impact on each other).
-bench-tenants test *flags:
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture tenants {{test}} {{flags}}
-
-# Kubernetes' storage suite and etcd's integration suite against real stores; needs Debian.
-upstream *flags:
-    cargo build --release --locked -p pontoon-server
-    crates/e2e/upstream/run {{flags}}
-
-# 300 groups while a fourth store joins and the first is kicked.
-grow *flags:
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture grow {{flags}}
-
-# The cost of thousands of keyspaces: a table with a column for each keyspace count.
-scale *flags:
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture scale {{flags}}
-
-# Six stores in three zones and 2,000 keyspaces under load: the recovery from a lost zone and a lost store.
-zones *flags:
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture zones {{flags}}
-
-# Another commit and this one in one cluster: a rolling upgrade under a checked workload.
-mixed commit *flags:
-    deploy/mixed-build {{commit}} {{flags}}
-
-# A .tar.gz and a Debian package with a static binary, in target/package.
-package *arguments:
-    deploy/package {{arguments}}
-
-# All files of a release, with checksums. See `--help`.
-release *flags:
-    deploy/release {{flags}}
-
-# Fault injection in containers on a private network: stores are partitioned, paused, killed, replaced, added and removed.
-containers:
-    deploy/local-image pontoon:local
-    cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture containers --image pontoon:local
-
 # Loads a running cluster (`pontoon dev`, or etcd) with 1, 64 and 256 clients in turn.
 bench endpoints="127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379" duration="10s":
     cargo build --release --locked -p pontoon-server
@@ -144,21 +63,6 @@ bench endpoints="127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379" duration="10s":
         target/release/pontoon bench put --clients $clients --value-size 256 --duration {{duration}} \
             --endpoints {{endpoints}} || exit 1; \
     done
-
-# Compares the performance and resource use of Pontoon, etcd and a no-op server. Minutes; see `--help`.
-bench-pair *arguments:
-    cargo build --profile dist --locked -p pontoon-server
-    benches/beside-etcd/pair.py --etcd "$(command -v etcd)" {{arguments}}
-
-# The state engine: overwrite, large, rebuild, renew or reads. Minutes each; see `--help`.
-bench-storage *arguments:
-    cargo build --profile dist --locked -p pontoon-server
-    benches/beside-etcd/storage.py {{arguments}}
-
-# `usage`: the time of `keyspace usage` for a million keys. `authors [--secure]`: the cost of recording authors.
-bench-inspection *arguments:
-    cargo build --release --locked -p pontoon-server
-    benches/beside-etcd/inspection.py {{arguments}}
 
 # Model-checks small groups of the real consensus core, with a time limit in seconds for each model.
 explore seconds="120" *models:
@@ -259,10 +163,6 @@ fuzz-transport seconds="300":
 # Fuzzes another parser, with the same requirements and limits: http2, hpack, json, etcd_file, backup or engine.
 fuzz target seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run {{target}} -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
-
-# Benchmarks the log store against raft-engine, with 1 and 1,000 groups (a crate outside the workspace).
-bench-log-store:
-    cargo run --release --locked --manifest-path benches/storage-compare/Cargo.toml
 
 # Benchmarks the Raft core in memory against raft-rs and openraft (a crate outside the workspace, which compiles for minutes).
 bench-raft:

@@ -1,1 +1,1 @@
-../../crates/launcher/launcher.py
+../../crates/harness/launcher.py

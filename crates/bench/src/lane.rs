@@ -50,7 +50,6 @@ impl Lane {
 
 /// The handle through which one client sends its requests, one at a time.
 #[expect(
-    clippy::large_enum_variant,
     reason = "there are few connections, and boxing would add an indirection to every request"
 )]
 pub(super) enum Caller<'a> {

@@ -5,5 +5,5 @@ pub(crate) mod completions;
 pub(crate) mod config;
 pub(crate) mod help;
 pub(crate) mod password;
-pub(crate) mod removed;
 pub(crate) mod reference;
+pub(crate) mod removed;

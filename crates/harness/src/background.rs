@@ -4,8 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{ChildStdout, Command, Stdio};
 
-use pontoon_launcher::{Process, free_ports};
-
+use crate::launcher::{Process, free_ports};
 use crate::program::program;
 use crate::wait::PATIENCE;
 

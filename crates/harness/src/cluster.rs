@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use pontoon_launcher::{Server, Signal, free_ports, initial_cluster};
 use pontoon_proto::etcdserverpb::StatusRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -27,6 +26,7 @@ use tonic::transport::Channel;
 use self::background::block_on;
 use self::profile::Profile;
 use crate::cli::Cli;
+use crate::launcher::{Server, Signal, free_ports, initial_cluster};
 use crate::program::{built_program, program};
 use crate::wait::{PATIENCE, retry};
 

@@ -4,9 +4,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
-use pontoon_launcher::Server;
 use tonic::transport::Endpoint;
 
+use crate::launcher::Server;
 use crate::wait::PATIENCE;
 
 /// A running etcd member. It is killed when dropped.

@@ -1,9 +1,10 @@
-//! Clusters of real stores, and the helpers that the smoke tests and the end-to-end tests share.
+//! Clusters of real stores, and the helpers that the smoke tests, the end-to-end tests and `pontoon-torture` share.
 //!
 //! A helper panics if its operation fails, unless it returns a `Result` or an exit code.
 
 mod admin;
 mod background;
+mod case;
 mod cli;
 mod cluster;
 mod codec;
@@ -14,6 +15,7 @@ mod files;
 pub mod fleet;
 mod http1;
 mod keys;
+mod launcher;
 mod load;
 mod metrics;
 mod program;
@@ -22,12 +24,11 @@ mod requests;
 mod stage;
 mod wait;
 
-pub use pontoon_launcher::{Process, Signal, free_ports};
-
 pub use pontoon_testing::{Random, noise};
 
 pub use self::admin::{in_touch, json, pontoon, pontoon_at, problem, states, until_repaired, voters};
 pub use self::background::{Background, three_ports};
+pub use self::case::Case;
 pub use self::cli::{Cli, text};
 pub use self::cluster::{Cluster, Elsewhere, KEEP_HISTORY, Open, Remote, Task, signal_named};
 pub use self::codec::{DynamicCodec, method_path};
@@ -36,6 +37,7 @@ pub use self::failpoints::{ALLOWED, arm, died, failure_test};
 pub use self::files::{copy_directory, files, golden_directory, repository};
 pub use self::http1::{Answer, Connection, page};
 pub use self::keys::{KeyClient, hash, latest_hash, put_numbered};
+pub use self::launcher::{Process, Server, Signal, free_ports, initial_cluster};
 pub use self::load::{Load, all_there, on_every_store};
 pub use self::metrics::metric;
 pub use self::program::program;

@@ -1,18 +1,25 @@
-//! A TCP proxy, as a load balancer or as a link that can be cut or slowed.
+//! A TCP proxy, as a load balancer or as a link that can be cut in each direction, delayed or slowed.
 
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
+const CHUNK_BYTES: usize = 8 << 10;
+/// The most chunks that a delayed link carries at a time.
+const CHUNKS_MAX: usize = 4096;
+
+/// The faults of one direction.
 #[derive(Clone, Copy, Debug, Default)]
 struct Faults {
     is_cut: bool,
-    /// The delay of each byte from a client.
+    latency: Duration,
     per_byte: Duration,
 }
 
@@ -22,7 +29,8 @@ pub struct Proxy {
     /// `host:port` of its listener.
     pub address: String,
     targets: Arc<Mutex<Vec<String>>>,
-    faults: watch::Sender<Faults>,
+    towards: watch::Sender<Faults>,
+    back: watch::Sender<Faults>,
     _listener: JoinSet<()>,
 }
 
@@ -31,22 +39,19 @@ impl Proxy {
     pub async fn start(targets: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        let (targets, (faults, current_faults), mut task) =
-            (Arc::new(Mutex::new(targets)), watch::channel(Faults::default()), JoinSet::new());
-        let current = Arc::clone(&targets);
+        let (targets, mut task) = (Arc::new(Mutex::new(targets)), JoinSet::new());
+        let (towards, back) = (watch::Sender::default(), watch::Sender::default());
+        let (current, faults) = (Arc::clone(&targets), [towards.subscribe(), back.subscribe()]);
         task.spawn(async move {
             let mut connections = JoinSet::new();
             for turn in 0..usize::MAX {
                 let (client, _) = listener.accept().await.expect("a connection");
                 let targets = current.lock().expect("not poisoned");
-                connections.spawn(relay(
-                    client,
-                    targets[turn % targets.len()].clone(),
-                    current_faults.clone(),
-                ));
+                connections.spawn(relay(client, targets[turn % targets.len()].clone(), faults.clone()));
+                while connections.try_join_next().is_some() {}
             }
         });
-        Self { address, targets, faults, _listener: task }
+        Self { address, targets, towards, back, _listener: task }
     }
 
     /// Sets the targets of new connections.
@@ -56,45 +61,110 @@ impl Proxy {
 
     /// Holds all bytes back without closing a connection, as a partition does, or lets them pass again.
     pub fn cut(&self, is_cut: bool) {
-        self.faults.send_modify(|faults| faults.is_cut = is_cut);
+        self.cut_towards(is_cut);
+        self.cut_back(is_cut);
+    }
+
+    /// Like [`Self::cut`], only towards the target.
+    pub fn cut_towards(&self, is_cut: bool) {
+        self.towards.send_modify(|faults| faults.is_cut = is_cut);
+    }
+
+    /// Like [`Self::cut`], only from the target.
+    pub fn cut_back(&self, is_cut: bool) {
+        self.back.send_modify(|faults| faults.is_cut = is_cut);
+    }
+
+    /// Delays each direction by half of `round_trip`.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        for direction in [&self.towards, &self.back] {
+            direction.send_modify(|faults| faults.latency = round_trip / 2);
+        }
     }
 
     /// Delays each byte that a client sends. Every connection has that rate to itself.
     pub fn slow_down(&self, per_byte: Duration) {
-        self.faults.send_modify(|faults| faults.per_byte = per_byte);
+        self.towards.send_modify(|faults| faults.per_byte = per_byte);
     }
 }
 
-async fn relay(mut client: TcpStream, target: String, mut faults: watch::Receiver<Faults>) {
-    let current = faults.clone();
-    let mut copy = std::pin::pin!(async {
-        let mut server = TcpStream::connect(target).await?;
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
-        let ((mut requests, mut to_client), (mut responses, mut to_server)) =
-            (client.split(), server.split());
-        let up = async {
-            let mut buffer = vec![0; 8 << 10];
-            while let read @ 1.. = requests.read(&mut buffer).await? {
-                to_server.write_all(&buffer[..read]).await?;
-                let delay = current.borrow().per_byte * read as u32;
-                if !delay.is_zero() {
-                    tokio::time::sleep(delay).await;
-                }
+async fn until_open(faults: &mut watch::Receiver<Faults>) -> io::Result<Faults> {
+    faults.wait_for(|faults| !faults.is_cut).await.map(|faults| *faults).map_err(io::Error::other)
+}
+
+async fn relay(
+    mut client: TcpStream,
+    target: String,
+    [mut towards, back]: [watch::Receiver<Faults>; 2],
+) -> io::Result<()> {
+    until_open(&mut towards).await?;
+    let mut server = TcpStream::connect(target).await?;
+    // With a small send buffer, backpressure reaches the client.
+    rustix::net::sockopt::set_socket_send_buffer_size(&server, 64 << 10)?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let ((requests, to_client), (responses, to_server)) = (client.split(), server.split());
+    tokio::try_join!(carry(requests, to_server, towards), carry(responses, to_client, back)).map(drop)
+}
+
+/// Carries one direction of a connection. Its end or reset is held back like its data.
+async fn carry(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    mut faults: watch::Receiver<Faults>,
+) -> io::Result<()> {
+    let ((sender, mut in_flight), current) = (mpsc::channel(CHUNKS_MAX), faults.clone());
+    let read = async move {
+        let mut buffer = vec![0; CHUNK_BYTES];
+        loop {
+            let chunk = from.read(&mut buffer).await.map(|bytes| buffer[..bytes].to_vec());
+            let (is_last, latency) = (chunk.as_ref().map_or(true, Vec::is_empty), current.borrow().latency);
+            sender.send((Instant::now() + latency, chunk)).await.map_err(io::Error::other)?;
+            if is_last {
+                return Ok(());
             }
-            to_server.shutdown().await
-        };
-        let down = async {
-            tokio::io::copy(&mut responses, &mut to_client).await?;
-            to_client.shutdown().await
-        };
-        io::Result::Ok(tokio::try_join!(up, down)?)
-    });
-    loop {
-        let is_cut = faults.borrow_and_update().is_cut;
-        tokio::select! {
-            _ = &mut copy, if !is_cut => return,
-            changed = faults.changed() => if changed.is_err() { return },
+            // Without latency, read on only when nothing is queued, so that backpressure reaches the sender.
+            if latency.is_zero() {
+                drop(sender.reserve_many(CHUNKS_MAX).await);
+            }
         }
+    };
+    let write = async {
+        while let Some((due, chunk)) = in_flight.recv().await {
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+            let per_byte = until_open(&mut faults).await?.per_byte;
+            let chunk = chunk?;
+            to.write_all(&chunk).await?;
+            if !per_byte.is_zero() {
+                tokio::time::sleep(per_byte * chunk.len() as u32).await;
+            }
+        }
+        to.shutdown().await
+    };
+    tokio::try_join!(read, write).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cut_direction_holds_data_back_and_loses_nothing() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = Proxy::start(vec![listener.local_addr().unwrap().to_string()]).await;
+        let mut near = TcpStream::connect(&proxy.address).await.unwrap();
+        let (mut far, _) = listener.accept().await.unwrap();
+        proxy.cut_towards(true);
+        near.write_all(b"end").await.unwrap();
+        near.shutdown().await.unwrap();
+        far.write_u8(7).await.unwrap();
+        assert_eq!(near.read_u8().await.unwrap(), 7);
+        assert!(tokio::time::timeout(Duration::from_millis(100), far.read(&mut [0])).await.is_err());
+        proxy.cut(false);
+        let mut received = Vec::new();
+        far.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"end");
     }
 }

@@ -7,7 +7,7 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use pontoon_launcher::{Process, Server, Signal, initial_cluster};
+use pontoon_harness::{Process, Server, Signal, initial_cluster};
 
 use super::args::{ChildArguments, ClusterArguments};
 use super::client::Connection;
@@ -361,7 +361,7 @@ async fn serves(address: &str) -> bool {
 
 /// Returns free ports from `first` on, or reserved ones if it is `None`.
 fn free_ports(first: Option<u16>, count: usize) -> anyhow::Result<Vec<u16>> {
-    let Some(first) = first else { return Ok(pontoon_launcher::free_ports(count)) };
+    let Some(first) = first else { return Ok(pontoon_harness::free_ports(count)) };
     let ports: Vec<u16> =
         (first..32_000).filter(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok()).take(count).collect();
     if ports.len() < count {

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use pontoon_launcher::free_ports;
+use pontoon_harness::free_ports;
 use serde_json::json;
 use tokio::process::{Child, Command};
 

@@ -18,7 +18,7 @@
 //! | `leases` | short leases under leader failures |
 //! | `benchmarks` | measurements: failover, rebalancing, memory, scale, tenants and zones |
 //! | `load`, `verdict` | an open-loop write load; bounds on measurements |
-//! | `proxy`, `proxied_cluster` | links that a test can block or delay |
+//! | `proxied_cluster` | a cluster whose links a test can block |
 //! | `keyspaces`, `leader` | creates keyspaces; finds the leader |
 //! | `metrics`, `random` | a store's metrics and readiness; the seeded generator |
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
@@ -39,7 +39,6 @@ mod metrics;
 mod power;
 mod profile;
 mod proxied_cluster;
-mod proxy;
 mod random;
 mod record;
 mod rolling;

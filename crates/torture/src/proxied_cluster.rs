@@ -1,9 +1,9 @@
 //! A cluster whose stores reach each other through proxies.
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
+use pontoon_harness::Proxy;
 
 use super::cluster::Cluster;
-use super::proxy::Proxy;
 
 /// A test cluster whose stores reach each other through proxies.
 pub(crate) struct ProxiedCluster {
@@ -22,7 +22,7 @@ impl ProxiedCluster {
         for from in 0..cluster.stores.len() {
             let (mut row, mut dials) = (Vec::new(), Vec::new());
             for store in &cluster.stores {
-                let proxy = Proxy::to(store.peer_address().parse()?).await.context("a proxy")?;
+                let proxy = Proxy::start(vec![store.peer_address()]).await;
                 dials.push(format!("{}={}", store.name, proxy.address));
                 row.push(proxy);
             }
@@ -35,7 +35,7 @@ impl ProxiedCluster {
 
     /// Blocks or unblocks the data from `from` to `to`, on all their connections.
     pub(crate) fn set_lost(&self, from: usize, to: usize, lost: bool) {
-        self.proxies[from][to].set_cut_towards(lost);
-        self.proxies[to][from].set_cut_back(lost);
+        self.proxies[from][to].cut_towards(lost);
+        self.proxies[to][from].cut_back(lost);
     }
 }

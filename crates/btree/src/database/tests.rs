@@ -27,7 +27,7 @@ type Model = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
 /// Returns one of 20,000 keys at random. Some are longer than a page, and many share a long prefix, which
 /// makes the B+trees deep.
 fn random_key(random: &mut Random) -> Vec<u8> {
-    let n = random.below(20_000);
+    let n = random.below(20_000_u64);
     let mut key = vec![(n % 4) as u8 * 85; if n % 4 == 1 { 700 } else { 1 }];
     key.extend_from_slice(&(n as u16).to_be_bytes());
     key.resize(key.len() + if n.is_multiple_of(997) { 20_000 } else { 0 }, 0xff);

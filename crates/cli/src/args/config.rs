@@ -73,7 +73,9 @@ pub(crate) fn read(
 ) -> Result<[Layer; 2], UsageError> {
     let mut flags = BTreeSet::new();
     collect_flags(command, &mut flags);
-    if let Some((old, new)) = removed::SETTINGS.iter().find(|(old, _)| sources.variable(&variable(old)).is_some()) {
+    if let Some((old, new)) =
+        removed::SETTINGS.iter().find(|(old, _)| sources.variable(&variable(old)).is_some())
+    {
         return Err(UsageError::new(removed::refusal(&variable(old), new.map(variable))));
     }
     let file = config_file(sources).map(|path| read_file(&path, &flags, aliases)).transpose()?;
@@ -278,8 +280,7 @@ fn set_defaults(command: Command, settings: &Layer) -> Command {
             // Enumerated values are case-insensitive, whatever their source.
             let is_word = argument.get_action().takes_values() && !argument.get_possible_values().is_empty();
             let argument = if is_word { argument.ignore_case(true) } else { argument };
-            let Some(setting) = argument.get_long().and_then(|name| settings.get(name))
-            else {
+            let Some(setting) = argument.get_long().and_then(|name| settings.get(name)) else {
                 return argument;
             };
             let is_switch = matches!(argument.get_action(), ArgAction::SetTrue);

@@ -23,7 +23,8 @@ const COMMANDS: [(&str, &str); 3] =
 
 /// Returns the error message for `removed`.
 pub(super) fn refusal(removed: &str, replacement: Option<String>) -> String {
-    let step = replacement.map_or_else(|| "leave it out".to_owned(), |replacement| format!("use {replacement}"));
+    let step =
+        replacement.map_or_else(|| "leave it out".to_owned(), |replacement| format!("use {replacement}"));
     format!("{removed} was removed; {step}")
 }
 

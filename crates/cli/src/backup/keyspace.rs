@@ -1,6 +1,5 @@
 //! `pontoon keyspace restore`: creates one keyspace from a snapshot file, an etcd data directory or a backup.
 
-use std::path::Path;
 
 use clap::Args;
 use pontoon_archive::snapshot::Source;

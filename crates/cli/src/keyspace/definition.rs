@@ -9,8 +9,8 @@ use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{Keyspace, KeyspaceDescription, NewKeyspace, UpdateKeyspaceRequest};
 
 use super::access::set_closed;
-use super::setting_flags::{CREATE, SET, SettingFlags};
 use super::bulk;
+use super::setting_flags::{CREATE, SET, SettingFlags};
 use crate::Global;
 use crate::connect::{Retry, ask_any};
 use crate::group::GroupDescription;

@@ -8,7 +8,6 @@ use serde::{Serialize, Serializer};
 
 use crate::Global;
 use crate::connect::{Retry, ask_any};
-use crate::output::table;
 use crate::units;
 
 /// The limits of a keyspace; `null` means that the limit is not set.

@@ -1,1 +1,1 @@
-../../../launcher/launcher.py
+../../../harness/launcher.py

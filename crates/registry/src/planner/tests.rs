@@ -388,7 +388,7 @@ fn random_changes_converge_to_the_target_counts() {
                 }
                 2 => {
                     let all: Vec<_> = world.registry.stores.keys().copied().collect();
-                    if let Some(id) = random.pick(all.into_iter()) {
+                    if let Some(id) = random.pick(all) {
                         // All stores are up, so removing one, voluntarily or by force, must not leave a group
                         // with too few voters.
                         let _ = world.remove(id, random.below(2) == 0);

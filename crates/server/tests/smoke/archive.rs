@@ -133,8 +133,7 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
 
     // Any revision can be restored alongside the existing keyspaces.
     let at = middle.0.to_string();
-    let args =
-        ["restore", &url, "--history", &first, "--keyspace", "tenant", "--as", "then", "--at", &at];
+    let args = ["restore", &url, "--history", &first, "--keyspace", "tenant", "--as", "then", "--at", &at];
     stage.done(&new, &args);
     assert_eq!(hash(&new, "then", 0).await, middle.1);
     let (code, _, error) =

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
-use pontoon_harness::{Cluster, files, free_ports, program, repository, text};
+use pontoon_harness::{case, Cluster, files, free_ports, program, repository, text};
 
 fn file(name: &str) -> String {
     std::fs::read_to_string(repository().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
@@ -39,8 +39,8 @@ fn served(port: u16) -> BTreeSet<String> {
 fn a_store_serves_the_documented_metrics_and_names_its_build() {
     let port = free_ports(1)[0];
     let cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
-    dashboards_alerts_and_documentation_name_the_metrics_that_exist(port);
-    the_binary_status_and_metrics_name_the_version_and_commit(&cluster, port);
+    case!(dashboards_alerts_and_documentation_name_the_metrics_that_exist(port));
+    case!(the_binary_status_and_metrics_name_the_version_and_commit(&cluster, port));
 }
 
 fn dashboards_alerts_and_documentation_name_the_metrics_that_exist(port: u16) {

@@ -6,14 +6,13 @@ use std::process::ExitStatus;
 use std::sync::{Mutex, MutexGuard};
 
 use anyhow::{Context as _, ensure};
-use pontoon_launcher::{Server, Signal, free_ports};
+use pontoon_harness::{Proxy, Server, Signal, free_ports};
 use serde_json::Value;
 
 use super::cli::{Cli, Launcher, items};
 use super::recorder::{Check, DEADLINE, lock, retry};
 use crate::cluster::{TAIL_LINES, built_server, exit_of};
 use crate::power::{Cut, Mount, Rules};
-use crate::proxy::Proxy;
 use crate::random::SplitMix64;
 
 /// The soak test's stores, and the zone of each.
@@ -137,11 +136,7 @@ impl Stores {
         };
         for from in 0..zones.len() {
             for (to, port) in ports.iter().enumerate().filter(|(to, _)| *to != from) {
-                this.links.push((
-                    from,
-                    to,
-                    Proxy::to(SocketAddr::from((Ipv4Addr::LOCALHOST, port + 1))).await?,
-                ));
+                this.links.push((from, to, Proxy::start(vec![format!("127.0.0.1:{}", port + 1)]).await));
             }
             std::fs::create_dir(this.disk_dir(from))?;
             let disk = simulated_disks.then(|| Mount::new(&this.disk_dir(from), Rules::Posix)).transpose();
@@ -325,7 +320,7 @@ impl Stores {
     /// Blocks the peer links for which `is_cut(from, to)` holds, and unblocks all others.
     pub(super) fn partition(&self, is_cut: impl Fn(usize, usize) -> bool) {
         for (from, to, proxy) in &self.links {
-            proxy.set_cut(is_cut(*from, *to));
+            proxy.cut(is_cut(*from, *to));
         }
     }
 

@@ -26,7 +26,7 @@ fn fill_and_delete(deleted: u8, records: u64) -> (Database, Model) {
     for _ in 0..4 {
         let mut batch = Batch::default();
         for _ in 0..records / 4 {
-            let owner = random.below(OWNERS.into()) as u8;
+            let owner = random.below(OWNERS);
             let text = if owner == deleted { SECRET } else { b"of another tenant" };
             batch.insert(Table::Current, key(owner, text, random.next_u64()), random.bytes(400));
             batch.insert(Table::History, history_key(owner, random.next_u64()), text.repeat(20));

@@ -227,7 +227,10 @@ async fn random_histories_restore_whatever_the_bucket_does() {
             (NAMES[random.below(NAMES.len())], format!("--watches={}", 10 + random.below(90)));
         match random.below(3) {
             0 => until_done(&cli, &["keyspace", "set", name, &watches]).await,
-            1 => until_done(&cli, &["keyspace", "set", name, ["--closed", "--closed=false"][random.below(2)]]).await,
+            1 => {
+                until_done(&cli, &["keyspace", "set", name, ["--closed", "--closed=false"][random.below(2)]])
+                    .await
+            }
             _ => {}
         }
         if matches!(fault, Fault::None | Fault::LostResponse) {
@@ -309,8 +312,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
             [(time.clone(), uploaded[n]..=committed[n]), (revision.to_string(), revision..=revision)];
         for (kind, (at, expected)) in wanted.into_iter().enumerate() {
             let copy = format!("copy-{round}-{kind}");
-            let restored =
-                cli.done(&["restore", &url, "--keyspace", NAMES[n], "--as", &copy, "--at", &at]);
+            let restored = cli.done(&["restore", &url, "--keyspace", NAMES[n], "--as", &copy, "--at", &at]);
             let (revision, keys) = read(&other, &cli, &copy).await;
             assert!(
                 expected.contains(&revision) && restored["groups"][0]["revision"] == revision,

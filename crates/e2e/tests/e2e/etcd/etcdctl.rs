@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use pontoon_harness::etcdctl::{attempt, available};
-use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, latest_hash, retry};
+use pontoon_harness::{case, Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, latest_hash, retry};
 
 /// Runs etcdctl and returns its standard output; panics with both outputs if it fails.
 fn run(store: &Remote, args: &[&str], input: Option<&str>) -> String {
@@ -24,7 +24,7 @@ async fn common_etcdctl_commands_work_against_each_store() {
     }
     let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
-    pontoon_restores_the_file_that_etcdctl_saves(&cluster).await;
+    case!(pontoon_restores_the_file_that_etcdctl_saves(&cluster).await);
     for i in 0..3 {
         let at = &cluster.admin(i);
         let key = format!("k{i}");

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
-use pontoon_harness::{Cluster, Connection, Open, PATIENCE, addressed, json, put_request};
+use pontoon_harness::{case, Cluster, Connection, Open, PATIENCE, addressed, json, put_request};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -128,8 +128,8 @@ async fn gzip_and_stream_deadlines_work_directly_and_forwarded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_and_unusual_calls_are_treated_as_by_etcd() {
     let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
-    malformed_calls_are_refused_without_effect_or_error_log(&cluster).await;
-    an_unparsable_authority_means_the_default_keyspace(&cluster).await;
+    case!(malformed_calls_are_refused_without_effect_or_error_log(&cluster).await);
+    case!(an_unparsable_authority_means_the_default_keyspace(&cluster).await);
 }
 
 async fn malformed_calls_are_refused_without_effect_or_error_log(cluster: &Cluster) {

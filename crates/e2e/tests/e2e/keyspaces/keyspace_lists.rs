@@ -1,6 +1,6 @@
 //! The bulk commands with `--from`, and the command-line conveniences that need a running store.
 
-use pontoon_harness::{Cluster, Open, pontoon};
+use pontoon_harness::{case, Cluster, Open, pontoon};
 use serde_json::{Value, json};
 
 /// Runs `pontoon keyspace ARGS -o json`. Returns the exit code and the document.
@@ -62,8 +62,8 @@ fn deleting_from_a_list_never_hits_a_newer_keyspace_of_the_same_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_and_etcdctl_spellings_work_on_an_open_store() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    flags_fill_in_a_list_and_json_output_can_be_fed_back(&cluster);
-    etcdctl_spellings_and_password_files_work(&cluster).await;
+    case!(flags_fill_in_a_list_and_json_output_can_be_fed_back(&cluster));
+    case!(etcdctl_spellings_and_password_files_work(&cluster).await);
 }
 
 fn flags_fill_in_a_list_and_json_output_can_be_fed_back(cluster: &Cluster) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_harness::{Cluster, Open, addressed, pontoon, pontoon_at, retry};
+use pontoon_harness::{case, Cluster, Open, addressed, pontoon, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::CreateKeyspaceRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -96,8 +96,8 @@ async fn a_keyspace_on_one_store_is_served_by_all_and_can_be_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_store_knows_which_keyspaces_exist() {
     let cluster = Cluster::start(3, &[]);
-    many_requests_for_unknown_keyspaces_are_rejected(&cluster).await;
-    bulk_commands_create_describe_and_delete_keyspaces_idempotently(&cluster).await;
+    case!(many_requests_for_unknown_keyspaces_are_rejected(&cluster).await);
+    case!(bulk_commands_create_describe_and_delete_keyspaces_idempotently(&cluster).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

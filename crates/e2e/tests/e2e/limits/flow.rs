@@ -1,6 +1,6 @@
 //! Flow control and the bounds of send queues, as operators and clients see them.
 
-use pontoon_harness::{Cluster, json, pontoon, pontoon_at, retry};
+use pontoon_harness::{case, Cluster, json, pontoon, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 use tonic::{Code, Request};
@@ -68,9 +68,9 @@ async fn work_has_a_class_and_its_tokens_come_back(cluster: &Cluster, mode: &str
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_changes_elastic_flow_control_and_the_backlog_threshold() {
     let cluster = Cluster::start(3, &["--flow-control", "elastic"]);
-    work_has_a_class_and_its_tokens_come_back(&cluster, "elastic").await;
-    flow_control_changes_while_the_store_runs(&cluster).await;
-    the_backlog_threshold_changes_while_the_store_runs(&cluster).await;
+    case!(work_has_a_class_and_its_tokens_come_back(&cluster, "elastic").await);
+    case!(flow_control_changes_while_the_store_runs(&cluster).await);
+    case!(the_backlog_threshold_changes_while_the_store_runs(&cluster).await);
     cluster.kill_and_check();
 }
 

@@ -1,6 +1,6 @@
 //! Per-keyspace limits: a tenant over its limit gets errors, and other tenants are not affected.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, json, put_request, retry};
+use pontoon_harness::{case, Cluster, KEEP_HISTORY, addressed, json, put_request, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -48,8 +48,8 @@ async fn watch(channel: Channel, keyspace: &str) -> (Open, WatchResponse) {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_limit_of_a_keyspace_holds() {
     let cluster = Cluster::start(3, &[KEEP_HISTORY]);
-    a_keyspace_is_held_to_its_limits_and_no_other_is(&cluster).await;
-    connections_and_traffic_have_limits(cluster).await;
+    case!(a_keyspace_is_held_to_its_limits_and_no_other_is(&cluster).await);
+    case!(connections_and_traffic_have_limits(cluster).await);
 }
 
 async fn a_keyspace_is_held_to_its_limits_and_no_other_is(cluster: &Cluster) {

@@ -3,8 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use pontoon_harness::{Cli, Cluster, Open, PATIENCE, addressed, json, page, program, retry};
-use pontoon_launcher::Server;
+use pontoon_harness::{Cli, Cluster, Open, PATIENCE, Server, addressed, json, page, program, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;

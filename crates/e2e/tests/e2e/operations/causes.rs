@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cli, Cluster, Open, retry};
+use pontoon_harness::{case, Cli, Cluster, Open, retry};
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ServerTls};
 use serde_json::Value;
@@ -132,7 +132,7 @@ async fn a_walk_names_the_first_step_of_a_clients_path_that_fails() {
     let ((own, _), (revoked, id), (stranger, _)) =
         (issue("own", &[]), issue("revoked", &[]), issue("stranger", &["--common-name=nobody"]));
     admin.run(&["keyspace", "certificates", "revoke", "tenant", &id]);
-    a_working_path_is_confirmed_without_an_operator(&cluster, &own).await;
+    case!(a_working_path_is_confirmed_without_an_operator(&cluster, &own).await);
 
     let (foreign, dir) = (Authority::new("foreign"), cluster.beside(""));
     let foreign_ca = foreign.write(&dir).display().to_string();
@@ -251,7 +251,7 @@ async fn a_working_path_is_confirmed_without_an_operator(cluster: &Cluster, own:
 async fn stores_report_their_history_and_a_verdict_states_its_gaps() {
     let mut cluster = Cluster::start_with_forwarding(&[]);
     let admin = cluster.cli(0);
-    a_silent_tenant_is_not_fine(&cluster).await;
+    case!(a_silent_tenant_is_not_fine(&cluster).await);
 
     let (certificate, renewed) =
         (cluster.beside("client-ca/store.pem"), cluster.beside("client-ca/admin.pem"));

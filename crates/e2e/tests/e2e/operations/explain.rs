@@ -1,6 +1,6 @@
 //! The output of `status`, `explain`, `get`, `put` and `del` on real stores: healthy, with a full keyspace, and as stores fail.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
+use pontoon_harness::{case, Cluster, KEEP_HISTORY, retry};
 use serde_json::Value;
 
 /// Runs a command against the first store, which is killed last.
@@ -40,8 +40,8 @@ async fn first_problem(cluster: &Cluster, name: Option<&str>) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn status_and_explain_name_each_cause() {
     let cluster = Cluster::start(3, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
-    suspended_stores_are_named(&cluster).await;
-    the_cause_is_found_whatever_happens(cluster).await;
+    case!(suspended_stores_are_named(&cluster).await);
+    case!(the_cause_is_found_whatever_happens(cluster).await);
 }
 
 async fn the_cause_is_found_whatever_happens(mut cluster: Cluster) {

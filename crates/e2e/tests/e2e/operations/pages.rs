@@ -1,6 +1,6 @@
 //! Runs the commands of the troubleshooting pages as written, against running or stopped stores.
 
-use pontoon_harness::{Cluster, repository};
+use pontoon_harness::{case, Cluster, repository};
 
 /// The commands of a page: indented lines that begin with `pontoon`, without what follows a `#`.
 fn commands(page: &str) -> Vec<Vec<String>> {
@@ -110,8 +110,8 @@ async fn the_page_on_disasters_recovers_a_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_troubleshooting_commands_work() {
     let cluster = Cluster::start(3, &[]);
-    top_in_a_pipe_is_one_page_with_stores_links_and_groups(&cluster);
-    the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work(cluster).await;
+    case!(top_in_a_pipe_is_one_page_with_stores_links_and_groups(&cluster));
+    case!(the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work(cluster).await);
 }
 
 async fn the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work(mut cluster: Cluster) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_harness::{Cli, Cluster, Open, retry, text};
+use pontoon_harness::{case, Cli, Cluster, Open, retry, text};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -18,10 +18,10 @@ const AUDIT: &str = "pontoon-audit";
 async fn the_audit_log_is_complete_and_protected() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
-    an_operator_reading_a_closed_keyspace_is_recorded(&cluster, &admin).await;
-    no_role_deletes_throttles_or_overwrites_the_audit_log(&cluster, &admin).await;
-    a_change_whose_caller_timed_out_is_recorded(&cluster, &admin).await;
-    anonymous_calls_do_not_displace_other_records(&cluster, &admin).await;
+    case!(an_operator_reading_a_closed_keyspace_is_recorded(&cluster, &admin).await);
+    case!(no_role_deletes_throttles_or_overwrites_the_audit_log(&cluster, &admin).await);
+    case!(a_change_whose_caller_timed_out_is_recorded(&cluster, &admin).await);
+    case!(anonymous_calls_do_not_displace_other_records(&cluster, &admin).await);
 }
 
 async fn a_change_whose_caller_timed_out_is_recorded(cluster: &Cluster, admin: &Cli) {

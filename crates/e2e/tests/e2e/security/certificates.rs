@@ -216,7 +216,15 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
     let other = Scene::start(1, &[]);
     other.admin.run(&["restore", text(&backup), "--keyspace=tenant"]);
     other.admin.run(&["keyspace", "create", "prepared"]);
-    other.admin.run(&["keyspace", "restore", "prepared", "--from", text(&backup), "--saved-name=tenant", "--with-credentials"]);
+    other.admin.run(&[
+        "keyspace",
+        "restore",
+        "prepared",
+        "--from",
+        text(&backup),
+        "--saved-name=tenant",
+        "--with-credentials",
+    ]);
     for name in ["tenant", "prepared"] {
         assert_eq!(other.listed(name), listed, "{name}");
         other.accepted(0, &user, name).await;

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Command, Stdio};
 
-use pontoon_harness::{Cli, Cluster, Open, Process, retry, text};
+use pontoon_harness::{case, Cli, Cluster, Open, Process, retry, text};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -142,8 +142,8 @@ async fn different_settings_and_a_mistyped_zone_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_debug_bundle_and_the_console_reach_every_store() {
     let cluster = Cluster::start(3, &[]);
-    a_debug_bundle_has_every_store_and_no_data_or_secret(&cluster).await;
-    the_console_fails_over_when_its_store_hangs(&cluster);
+    case!(a_debug_bundle_has_every_store_and_no_data_or_secret(&cluster).await);
+    case!(the_console_fails_over_when_its_store_hangs(&cluster));
 }
 
 async fn a_debug_bundle_has_every_store_and_no_data_or_secret(cluster: &Cluster) {

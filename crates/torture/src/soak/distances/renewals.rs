@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
+use pontoon_harness::Proxy;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use tonic::transport::{Channel, Endpoint};
@@ -12,7 +13,6 @@ use tonic::transport::{Channel, Endpoint};
 use crate::args::ClusterArguments;
 use crate::cluster::{Cluster, STORES};
 use crate::leader::leader_of;
-use crate::proxy::Proxy;
 
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(20);
 const LEASES: usize = 600;
@@ -50,7 +50,7 @@ pub(super) async fn print_of_etcd(etcd: &Path) -> anyhow::Result<()> {
     })?;
     let (mut proxies, mut members) = (Vec::new(), Vec::new());
     for member in &mut cluster.stores {
-        let proxy = Proxy::to(member.peer_address().parse()?).await?;
+        let proxy = Proxy::start(vec![member.peer_address()]).await;
         proxy.set_round_trip(ROUND_TRIP);
         member.flags.push(format!("--initial-advertise-peer-urls=http://{}", proxy.address));
         members.push(format!("{}=http://{}", member.name, proxy.address));

@@ -9,13 +9,13 @@
 
 mod filler;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
+use pontoon_harness::Proxy;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
@@ -23,7 +23,6 @@ use tokio::time::sleep;
 use super::tenant::{Comparison, Destination, Tenant};
 use super::{Drill, ZONES};
 use crate::kubernetes::ControlPlane;
-use crate::proxy::Proxy;
 use crate::soak::credentials::issue_for_keyspace;
 use crate::soak::recorder::{DEADLINE, retry};
 use crate::soak::session::Credentials;
@@ -68,12 +67,11 @@ struct Clients<'a> {
 }
 
 impl Clients<'_> {
-    fn point_at(&self, site: &Site) -> anyhow::Result<()> {
+    fn point_at(&self, site: &Site) {
         self.drill.point_at(site);
-        self.names.iter().zip(&site.stores.addresses).try_for_each(|(name, address)| {
-            name.point_at(address.parse()?);
-            Ok(())
-        })
+        for (name, address) in self.names.iter().zip(&site.stores.addresses) {
+            name.route(vec![address.clone()]);
+        }
     }
 
     /// Waits until the real API server and the writers are served. Returns the time that the API server has taken.
@@ -129,7 +127,7 @@ async fn start_clients<'a>(
     let (credentials, _) = issue_for_keyspace(&site.cli, &site.dir, KEYSPACE, "").await?;
     let mut names = Vec::new();
     for address in &site.stores.addresses[..ZONES.len()] {
-        names.push(Proxy::to(address.parse::<SocketAddr>()?).await?);
+        names.push(Proxy::start(vec![address.clone()]).await);
     }
     let urls: Vec<_> = names.iter().map(|name| format!("https://{}", name.address)).collect();
     let stem = credentials.certificate.as_deref().context("the tenant has no certificate")?.display();
@@ -158,7 +156,7 @@ async fn switch_over(clients: &mut Clients<'_>, standby: &Site) -> anyhow::Resul
     };
     kill_once(standby, "standby promote", is_promoted).await?;
     standby.cli.run_long("standby promote", DEADLINE).await?;
-    clients.point_at(standby)?;
+    clients.point_at(standby);
     clients.until_served().await
 }
 
@@ -185,7 +183,7 @@ async fn move_away(
     let (copied, (rate, _)) = (start.elapsed(), clients.tenant.service_since(start));
     clients.drill.log("the copy is verified");
     retry(async || to.status().await).await?;
-    clients.point_at(to)?;
+    clients.point_at(to);
     let start = Instant::now();
     let output = from.cli.run_long(&move_to(to, ""), LONG_TIMEOUT).await?;
     clients.drill.log(output.lines().next().unwrap_or_default());
@@ -196,7 +194,7 @@ async fn move_away(
 async fn move_back(clients: &mut Clients<'_>, from: &Site, to: &Site) -> anyhow::Result<()> {
     let crashed = from.cli.run_long(&move_to(to, "--failure-test crash-after-hand-over"), LONG_TIMEOUT).await;
     ensure!(crashed.is_err(), "the command has not crashed");
-    clients.point_at(to)?;
+    clients.point_at(to);
     from.cli.run_long(&move_to(to, ""), LONG_TIMEOUT).await?;
     clients.until_served().await.map(drop)
 }

@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use pontoon_harness::{PATIENCE, etcdctl, retry, signal_named};
-use pontoon_launcher::Server;
+use pontoon_harness::{PATIENCE, Server, etcdctl, retry, signal_named};
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;

@@ -12,7 +12,7 @@ mod websocket;
 use std::collections::HashMap;
 use std::path::Path;
 
-use pontoon_harness::{Answer, Cluster, Connection, Etcd, Open};
+use pontoon_harness::{case, Answer, Cluster, Connection, Etcd, Open};
 use serde_json::Value;
 
 use table::{Case, Part};
@@ -89,9 +89,9 @@ const GET: &str = r#"{"key":"Zm9v"}"#;
 #[tokio::test(flavor = "multi_thread")]
 async fn the_gateway_follows_the_rules_of_http() {
     let store = Cluster::start_open(Open::Plaintext, 1, &[]);
-    a_watch_sends_each_message_as_one_chunk_and_stays_open(&store).await;
-    a_connection_serves_request_after_request_in_every_form_of_http(&store).await;
-    limits_and_deadlines_are_those_of_grpc(&store).await;
+    case!(a_watch_sends_each_message_as_one_chunk_and_stays_open(&store).await);
+    case!(a_connection_serves_request_after_request_in_every_form_of_http(&store).await);
+    case!(limits_and_deadlines_are_those_of_grpc(&store).await);
 }
 
 async fn a_watch_sends_each_message_as_one_chunk_and_stays_open(store: &Cluster) {

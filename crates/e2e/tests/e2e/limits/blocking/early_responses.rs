@@ -1,6 +1,6 @@
 //! Requests that are refused before they are read or decoded.
 
-use pontoon_harness::{Cluster, Connection, Open, pontoon};
+use pontoon_harness::{case, Cluster, Connection, Open, pontoon};
 use pontoon_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use super::cap::MemoryCap;
@@ -8,8 +8,8 @@ use super::cap::MemoryCap;
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_refused_early() {
     let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
-    a_transaction_of_a_million_empty_operations_is_refused_undecoded(&cluster).await;
-    a_connection_stays_usable_after_an_early_refusal_or_says_that_it_closes(&cluster);
+    case!(a_transaction_of_a_million_empty_operations_is_refused_undecoded(&cluster).await);
+    case!(a_connection_stays_usable_after_an_early_refusal_or_says_that_it_closes(&cluster));
 }
 
 async fn a_transaction_of_a_million_empty_operations_is_refused_undecoded(cluster: &Cluster) {

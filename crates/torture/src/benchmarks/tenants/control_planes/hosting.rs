@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
 use pontoon_bucket::testing::Server;
-use pontoon_launcher::{free_ports, initial_cluster};
+use pontoon_harness::{free_ports, initial_cluster};
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_tls::{Certificate, ClientTls};

@@ -1,4 +1,4 @@
-//! Starts, signals and stops the server processes of the end-to-end tests and of `pontoon-torture`.
+//! Starts, signals and stops the server processes.
 //!
 //! A cluster is a list of [`Server`]s, each a Pontoon store or an etcd member on loopback. The caller supplies the program and
 //! the flags that are specific to its test.

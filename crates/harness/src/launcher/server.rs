@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::ports::free_ports;
-use crate::process::{Process, poll};
+use super::ports::free_ports;
+use super::process::{Process, poll};
 
 /// A Pontoon store or an etcd member on 127.0.0.1. Dropping it kills its process.
 #[derive(Debug)]
