@@ -88,7 +88,10 @@ impl AdminService {
             }
             let before = self.node.leadership(group);
             if before.and_then(|(_, leader)| leader) != Some(own) {
-                self.node.take_leadership(group).await.map_err(Status::failed_precondition)?;
+                self.node
+                    .try_take_leadership(group)
+                    .await
+                    .map_err(|error| Status::failed_precondition(error.to_string()))?;
             }
             // This store loses the election if it lacks the latest entries or the vote is split. The winner
             // can then transfer leadership to this store.
@@ -159,7 +162,10 @@ impl AdminService {
         }
         let before_ms = in_force().await.ok_or_else(|| Status::unavailable("the store is stopping"))?;
         if before_ms != millis {
-            self.node.change_election_timer(group, millis).await.map_err(Status::failed_precondition)?;
+            self.node
+                .try_change_election_timer(group, millis)
+                .await
+                .map_err(|error| Status::failed_precondition(error.to_string()))?;
             let uncommitted =
                 || Wait::Pending("the change is in the leader's log, and not committed".to_owned());
             let committed =

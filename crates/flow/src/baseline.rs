@@ -9,7 +9,7 @@ const SLACK_MICROS: u64 = 250;
 
 /// The baseline latency of regular (non-background) commands, as a moving average over sampling intervals.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LatencyBaseline {
+pub(crate) struct LatencyBaseline {
     /// The baseline latency of regular commands, in microseconds; `None` before the first command.
     micros: Option<u64>,
     /// Whether any regular (non-background) command completed in the last sampling interval.
@@ -25,7 +25,7 @@ impl LatencyBaseline {
     /// Ends a sampling interval in which `commands` regular commands completed with a total latency of
     /// `micros`. `working` says whether background work ran meanwhile. Returns whether the commands were
     /// slower than the baseline.
-    pub fn judge(&mut self, commands: u64, micros: u64, working: bool) -> bool {
+    pub(crate) fn judge(&mut self, commands: u64, micros: u64, working: bool) -> bool {
         let mean = micros.checked_div(commands);
         let disturbed = match (mean, self.micros) {
             (Some(mean), Some(baseline)) => mean > baseline + baseline / 4 + SLACK_MICROS,

@@ -71,7 +71,7 @@ const EPOCH_US: u64 = 15_000_000;
 /// such a tenant's scans at low CPU priority.
 const SCAN_HEAVY_US: u64 = 1_000_000;
 /// Limit on the total bytes of all queued requests. A single tenant can fill at most half.
-pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
+pub(crate) const QUEUED_BYTES_MAX: u64 = 128 << 20;
 /// Bytes that each queued request counts against `QUEUED_BYTES_MAX` in addition to the size of its message.
 const QUEUED_OVERHEAD_BYTES: u64 = 1 << 10;
 

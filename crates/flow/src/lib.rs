@@ -178,8 +178,6 @@ pub mod tenant_pool;
 mod window;
 
 #[cfg(feature = "replication")]
-pub use baseline::LatencyBaseline;
-#[cfg(feature = "replication")]
 pub use check::{Violation, check};
 #[cfg(feature = "replication")]
 pub use class::{Bytes, Class, PerClass};
@@ -196,9 +194,7 @@ pub use large_commands::{LARGE_BYTES, LargeCommandWindow, Origin, QueueScan};
 #[cfg(feature = "replication")]
 pub use limit_share::part_of;
 #[cfg(feature = "replication")]
-pub use limits::{
-    ASK_AFTER_MS, FORCED_BYTES_MAX, Limits, Mode, POOL_BYTES_MAX, POOL_BYTES_MIN, PROBE_GRACE_MS,
-};
+pub use limits::{ASK_AFTER_MS, FORCED_BYTES_MAX, Limits, Mode, POOL_BYTES_MAX, POOL_BYTES_MIN};
 #[cfg(feature = "replication")]
 pub use pools::{Counters, Pools, StoreView};
 #[cfg(feature = "replication")]

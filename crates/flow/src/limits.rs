@@ -31,7 +31,7 @@ pub(crate) const PROBE_BYTES: u64 = 4 << 10;
 /// Grace period in milliseconds, for which a follower without a backlog still counts towards the quorum after
 /// it drops from replicate to probe mode. Without it, one lost or rejected append would make the leader force
 /// entries onto another, overloaded store.
-pub const PROBE_GRACE_MS: u64 = 400;
+pub(crate) const PROBE_GRACE_MS: u64 = 400;
 /// Time in milliseconds after which a leader that holds tokens and has received no flow-control report asks
 /// its followers for one.
 pub const ASK_AFTER_MS: u64 = 1_000;

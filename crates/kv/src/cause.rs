@@ -91,14 +91,12 @@ impl FailureCause {
     }
 
     /// Parses a cause's name. The unknown cause of a newer store counts as [`Self::Unavailable`].
-    #[doc(hidden)]
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self::ALL.iter().copied().find(|cause| cause.name() == name).unwrap_or(Self::Unavailable)
     }
 
     /// Records this cause in a status.
-    #[doc(hidden)]
     #[must_use]
     pub fn mark(self, mut status: Status) -> Status {
         status.metadata_mut().insert(CAUSE, MetadataValue::from_static(self.name()));
@@ -107,7 +105,6 @@ impl FailureCause {
 
     /// Returns the cause that a status records, or else the one that its code implies. Returns `None` for success, for an error
     /// that is part of etcd's API, and for a malformed request, which gRPC reports as INTERNAL.
-    #[doc(hidden)]
     #[must_use]
     pub fn of(status: &Status) -> Option<Self> {
         let marked = status.metadata().get(CAUSE).and_then(|name| name.to_str().ok());

@@ -157,6 +157,7 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error. The call may be retried.
+    #[doc(hidden)]
     pub fn quarantine(dir: &Path) -> Result<(), StoreError> {
         Ok(quarantine::move_files(dir)?)
     }
@@ -167,12 +168,14 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error.
+    #[doc(hidden)]
     pub fn clear_suspect_marker(dir: &Path) -> Result<bool, StoreError> {
         Ok(quarantine::clear_marker(dir)?)
     }
 
     /// Whether the engine has damaged data that is not repaired yet.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_suspect(&self) -> bool {
         self.damage().remains() || self.tables().db.has_suspects()
     }
@@ -185,6 +188,7 @@ impl Engine {
 
     /// Whether quarantined files of a damaged engine exist.
     #[must_use]
+    #[doc(hidden)]
     pub fn has_quarantined_files(&self) -> bool {
         quarantine::is_kept(&self.tables().dir)
     }
@@ -193,6 +197,7 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error.
+    #[doc(hidden)]
     pub fn delete_quarantined_files(&self) -> Result<(), StoreError> {
         Ok(quarantine::delete(&self.tables().dir)?)
     }
@@ -209,6 +214,7 @@ impl Engine {
     ///
     /// # Errors
     /// As [`destroy_keyspace`](Self::destroy_keyspace).
+    #[doc(hidden)]
     pub fn destroy_keyspaces(&self, groups: &[GroupId]) -> Result<(), MachineError> {
         let meant: BTreeSet<_> = groups.iter().copied().collect();
         let destroy = || {
@@ -291,6 +297,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine fails.
+    #[doc(hidden)]
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
         Ok(self.disk_usage().physical_bytes)
     }
@@ -310,6 +317,7 @@ impl Engine {
 
     /// Reports the engine's free disk space to the Raft log store from now on, so that
     /// [`space`](pontoon_storage::LogStore::space) also reflects the engine's needs.
+    #[doc(hidden)]
     pub fn report_space_to(&self, report: SpaceReport) {
         self.tables().db.report_space_to(report);
     }
@@ -332,12 +340,14 @@ impl Engine {
 
     /// The memory of changed pages that are not yet checkpointed. It rises and falls with each checkpoint.
     #[must_use]
+    #[doc(hidden)]
     pub fn write_buffer_bytes(&self) -> u64 {
         self.tables().db.dirty_bytes()
     }
 
     /// Bytes of memory in the page cache.
     #[must_use]
+    #[doc(hidden)]
     pub fn cached_bytes(&self) -> u64 {
         self.tables().db.cached_bytes()
     }

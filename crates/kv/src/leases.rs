@@ -277,11 +277,6 @@ impl Leases {
         self.term == term
     }
 
-    /// Returns whether a leader change would restart the TTLs of all leases.
-    pub(crate) fn would_restart(&self) -> bool {
-        !self.is_empty() && !self.is_tracked
-    }
-
     /// Records that this store does not lead the keyspace, and so stops tracking lease deadlines.
     pub(crate) fn follow(&mut self) {
         self.leading = None;

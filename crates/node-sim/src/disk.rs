@@ -117,7 +117,7 @@ impl Drive {
         lock(&self.state).free_bytes.is_some()
     }
 
-    pub fn is_syncing(&self) -> bool {
+    pub(crate) fn is_syncing(&self) -> bool {
         lock(&self.state).syncs > 0
     }
 

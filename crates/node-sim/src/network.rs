@@ -264,7 +264,7 @@ impl Network {
     }
 
     /// Resets about half of the connections of `store`, at that end only. The other end finds out when it next sends.
-    pub fn reset_connections(&self, store: StoreId) {
+    pub(crate) fn reset_connections(&self, store: StoreId) {
         let mut state = lock(&self.state);
         for (connection, side) in state.ends_on(store) {
             if self.world.chance(500) {

@@ -139,6 +139,7 @@ pub use error::{
     ChangeMembersError, ControlError, OpenGroupError, ProposeError, ProposeIfError, ReadError,
     ReplicaProblem, StartError, StopReason,
 };
+pub use lineage::create_lineage;
 pub use node::Node;
 #[doc(hidden)]
 pub use repair::log_damage::{LogDamage, LogScrub};
@@ -164,8 +165,6 @@ pub use failure::crash_points::{CrashPoint, DriverStep, UnknownCrashPoint};
 pub use failure::{FailureTest, Failures, FailuresForbidden, Injection, UnknownFailureTest};
 #[doc(hidden)]
 pub use flow::FlowView;
-#[doc(hidden)]
-pub use lineage::{create_joining_lineage, create_lineage};
 #[doc(hidden)]
 pub use monitoring::activity::ChangedGroups;
 #[doc(hidden)]

@@ -77,7 +77,7 @@ use pontoon_transport::{Claim, Identity, PeerRejected};
 use tokio::sync::watch;
 
 pub(crate) use lost_stores::REASON as LOST_REASON;
-pub use lost_stores::give_up_stores;
+pub(crate) use lost_stores::give_up_stores;
 use records::{
     FenceMark, OwnRecord, PeerRecord, decode_known, encode_known, peer_record_key, read_own, write_own,
 };

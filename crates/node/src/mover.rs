@@ -248,9 +248,9 @@ impl Mover {
     }
 
     async fn hand_over(&self, group: &GroupRecord, successor: StoreId) {
-        let asked = self.node.transfer_leadership(group.id(), Some(successor));
+        let asked = self.node.try_transfer_leadership(group.id(), Some(successor));
         if let Err(error) = self.node.failures().around_async(DriverStep::HandOver, asked).await {
-            tracing::debug!(group = group.name, error, "cannot transfer the leadership yet");
+            tracing::debug!(group = group.name, %error, "cannot transfer the leadership yet");
         }
     }
 
@@ -292,7 +292,7 @@ impl Mover {
                 // The replica to be demoted is the leader, so transfer the leadership. The next leader
                 // demotes it to a learner.
                 if core.transferring_to.is_none() {
-                    let _ = self.node.transfer_leadership(group.id(), None).await;
+                    let _ = self.node.try_transfer_leadership(group.id(), None).await;
                 }
                 None
             }
@@ -309,7 +309,7 @@ impl Mover {
             ReplicaState::Removing if id == core.id && configuration.voters.len() > 1 => {
                 // The replica to be removed is the leader, so transfer the leadership. The next leader
                 // removes it. If the transfer cannot start, this replica removes itself.
-                match self.node.transfer_leadership(group.id(), None).await {
+                match self.node.try_transfer_leadership(group.id(), None).await {
                     Ok(()) => None,
                     Err(_) => self.remove(group, id, pace).await,
                 }

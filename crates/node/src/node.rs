@@ -511,8 +511,7 @@ impl Node {
 
     /// Sets the number of led groups that this store advertises to its peers
     /// ([`LinkStatus::leads`](pontoon_transport::LinkStatus::leads)).
-    #[doc(hidden)]
-    pub fn advertise_groups_led(&self, groups: u64) {
+    pub(crate) fn advertise_groups_led(&self, groups: u64) {
         let unless_stopping = |advertised| (advertised != LEADS_WHILE_STOPPING).then_some(groups);
         let _ = self.inner.leads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, unless_stopping);
     }
@@ -527,8 +526,7 @@ impl Node {
     /// Returns a counter of leader and membership changes in this store's groups. While it is unchanged, a caller
     /// need not scan the groups again.
     #[must_use]
-    #[doc(hidden)]
-    pub fn leadership_changes(&self) -> u64 {
+    pub(crate) fn leadership_changes(&self) -> u64 {
         self.inner.news.load(Ordering::Relaxed)
     }
 
@@ -543,8 +541,7 @@ impl Node {
     /// Returns a group's cached member count, which includes both configurations during a joint change. Returns
     /// `None` if the group is not open here.
     #[must_use]
-    #[doc(hidden)]
-    pub fn member_count(&self, group: GroupId) -> Option<usize> {
+    pub(crate) fn member_count(&self, group: GroupId) -> Option<usize> {
         self.shared(group).map(|shared| shared.members())
     }
 
@@ -576,6 +573,7 @@ impl Node {
     /// Returns the groups whose replicas here have lost their state and not fetched it again yet. These replicas
     /// serve no requests, but their logs still count towards quorums.
     #[must_use]
+    #[doc(hidden)]
     pub fn lost_states(&self) -> Vec<GroupId> {
         let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
         let mut lost: Vec<_> =

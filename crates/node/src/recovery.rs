@@ -40,7 +40,7 @@ use crate::meta::{MetaCommand, Registry};
 
 /// A recovery raises the group's term by this much. That is more than the number of elections that the lost
 /// majority can have held unseen, and far too little to exhaust the terms.
-pub const EPOCH_STEP: u64 = 1 << 20;
+pub(crate) const EPOCH_STEP: u64 = 1 << 20;
 
 /// The surviving state of a group on one store.
 #[derive(Clone, Debug, PartialEq, Eq)]

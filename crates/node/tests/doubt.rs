@@ -133,7 +133,7 @@ async fn a_leader_without_its_state_yields_to_a_replica_in_doubt() {
     }
     // The tests' state machine is in memory, so only a replica that has installed a snapshot compacts its log.
     let node = cluster.stores[stateless].node.clone();
-    node.replace_state(GROUP, "a test").await.expect("there are others");
+    node.try_replace_state(GROUP, "a test").await.expect("there are others");
     until("compaction", || async {
         cluster.propose(in_doubt, "more").await;
         let first = node.log().group(GROUP).expect("it is open").first_index;
@@ -143,7 +143,7 @@ async fn a_leader_without_its_state_yields_to_a_replica_in_doubt() {
 
     let damaged_disk = cluster.kill(in_doubt).await;
     damage_last_record(&damaged_disk);
-    node.replace_state(GROUP, "a test").await.expect("there are others");
+    node.try_replace_state(GROUP, "a test").await.expect("there are others");
     cluster.restart(lagging, lagging_disk).await;
     until("the replica without state leads", || async { node.leads(GROUP).then_some(()) }).await;
     cluster.restart(in_doubt, damaged_disk).await;

@@ -113,12 +113,12 @@ async fn a_transfer_to_a_lagging_follower_is_rejected() {
     {
         let _stuck = cluster.stores[slow].applied.lock().unwrap_or_else(PoisonError::into_inner);
         write(&cluster, leader, Class::Regular, 256).await;
-        let refused = cluster.stores[leader].node.transfer_leadership(GROUP, Some(id)).await;
-        assert!(refused.as_ref().is_err_and(|why| why.contains("lacks")), "{refused:?}");
+        let refused = cluster.stores[leader].node.try_transfer_leadership(GROUP, Some(id)).await;
+        assert!(refused.as_ref().is_err_and(|why| why.to_string().contains("lacks")), "{refused:?}");
         assert!(write(&cluster, leader, Class::Regular, 1).await[0].is_ok());
     }
     until("another leader", || async {
-        let _ = cluster.stores[leader].node.transfer_leadership(GROUP, Some(id)).await;
+        let _ = cluster.stores[leader].node.try_transfer_leadership(GROUP, Some(id)).await;
         (cluster.stores[slow].node.leadership(GROUP)?.1 == Some(id)).then_some(())
     })
     .await;
@@ -354,7 +354,7 @@ async fn leaders_limits_and_the_mode_change_under_load() {
             }
             let leader = cluster.leader().await;
             let to = cluster.stores[(leader + 1) % 3].id;
-            let _ = cluster.stores[leader].node.transfer_leadership(GROUP, Some(to)).await;
+            let _ = cluster.stores[leader].node.try_transfer_leadership(GROUP, Some(to)).await;
         };
         let (regular, elastic, ()) = tokio::join!(
             write(&cluster, round % 3, Class::Regular, 64),

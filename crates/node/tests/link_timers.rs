@@ -64,7 +64,7 @@ async fn until_probes_follow(node: &Node, millis: u64) {
 
 async fn change(node: &Node, group: GroupId, millis: u64) {
     let until = Instant::now() + Duration::from_secs(60);
-    while let Err(error) = node.change_election_timer(group, millis).await {
+    while let Err(error) = node.try_change_election_timer(group, millis).await {
         // Retry: the replica must be elected first, and only one change may be in flight.
         assert!(Instant::now() < until, "{error}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -88,8 +88,8 @@ async fn probes_follow_the_shortest_election_timer_through_the_log() {
     until_probes_follow(&node, 300).await;
     node.close_group(two).await;
     until_probes_follow(&node, 2000).await;
-    assert!(node.change_election_timer(one, 4001).await.is_err(), "at most doubled");
-    assert!(node.change_election_timer(two, 300).await.is_err(), "not served here");
+    assert!(node.try_change_election_timer(one, 4001).await.is_err(), "at most doubled");
+    assert!(node.try_change_election_timer(two, 300).await.is_err(), "not served here");
     node.shutdown().await;
     drop(node);
 

@@ -28,7 +28,7 @@ async fn a_follower_without_its_state_counts_for_the_quorum_and_gets_it_back() {
     // From here on, the quorum depends on the replica that lost its state.
     cluster.kill(other).await;
     let node = cluster.stores[victim].node.clone();
-    node.replace_state(GROUP, "a test").await.expect("there are others");
+    node.try_replace_state(GROUP, "a test").await.expect("there are others");
     cluster.propose(leader, "meanwhile").await;
     is_back(&cluster, victim, "meanwhile").await;
     cluster.agreed(victim, leader, "meanwhile").await;
@@ -48,7 +48,7 @@ async fn an_interrupted_snapshot_is_requested_again() {
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
     cluster.agreed(victim, leader, TORN).await;
-    cluster.stores[victim].node.replace_state(GROUP, "a test").await.expect("there are others");
+    cluster.stores[victim].node.try_replace_state(GROUP, "a test").await.expect("there are others");
     is_back(&cluster, victim, TORN).await;
     cluster.stop().await;
 }
@@ -59,7 +59,7 @@ async fn a_leader_without_its_state_hands_over() {
     cluster.propose(0, "before").await;
     let leader = cluster.leader().await;
     let node = &cluster.stores[leader].node;
-    node.replace_state(GROUP, "a test").await.expect("there are others");
+    node.try_replace_state(GROUP, "a test").await.expect("there are others");
     let led_by = || node.leadership(GROUP).and_then(|(_, leader)| leader);
     until("another leader", || async { led_by().filter(|by| *by != cluster.stores[leader].id).map(|_| ()) })
         .await;
@@ -79,7 +79,7 @@ async fn a_transfer_to_a_follower_without_its_state_does_not_stall_commands() {
     let leader = cluster.leader().await;
     cluster.disable_timeouts(leader).await;
     let (node, victim) = (&cluster.stores[leader].node, &cluster.stores[(leader + 1) % 3]);
-    victim.node.replace_state(GROUP, "a test").await.expect("there are others");
+    victim.node.try_replace_state(GROUP, "a test").await.expect("there are others");
     until("the state to be lost", || async { (victim.node.lost_states() == [GROUP]).then_some(()) }).await;
     let before = node.leadership(GROUP);
     node.try_transfer_leadership(GROUP, Some(victim.id)).await.expect("the transfer begins");
@@ -95,7 +95,7 @@ async fn a_failed_store_with_a_lost_state_becomes_idle() {
     cluster.kill(1).await;
     cluster.kill(2).await;
     let node = &cluster.stores[0].node;
-    node.replace_state(GROUP, "a test").await.expect("there are others");
+    node.try_replace_state(GROUP, "a test").await.expect("there are others");
     node.fail_store("injected by the test");
     // For four election timeouts, the replica postpones its ticks to let others campaign first.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
@@ -116,7 +116,7 @@ async fn no_reads_are_served_if_all_replicas_have_lost_the_state() {
     // Repeat until all three replicas have lost their state at once. One replica may recover early, from a
     // replica that has not discarded its state yet or from a snapshot in flight.
     until("all have lost it, and nobody answers", || async {
-        let lose = |at: usize| cluster.stores[at].node.replace_state(GROUP, "a test");
+        let lose = |at: usize| cluster.stores[at].node.try_replace_state(GROUP, "a test");
         let _ = tokio::join!(lose(0), lose(1), lose(2));
         // Wait until each replica has discarded its state, because it serves reads until then.
         for at in 0..3 {
@@ -141,8 +141,8 @@ async fn no_reads_are_served_if_all_replicas_have_lost_the_state() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_state_of_the_only_replica_is_not_discarded() {
     let cluster = Cluster::start(1).await;
-    let refused = cluster.stores[0].node.replace_state(GROUP, "a test").await;
-    assert!(refused.is_err_and(|why| why.contains("no other replica")));
+    let refused = cluster.stores[0].node.try_replace_state(GROUP, "a test").await;
+    assert!(refused.is_err_and(|why| why.to_string().contains("no other replica")));
     cluster.propose(0, "after").await;
     cluster.stop().await;
 }

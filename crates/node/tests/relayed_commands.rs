@@ -383,7 +383,7 @@ async fn elect_one(fixture: &mut Fixture) -> u64 {
     let node = fixture.node.clone();
     let electing = async {
         loop {
-            node.take_leadership(GROUP).await.expect("a replica is here");
+            node.try_take_leadership(GROUP).await.expect("a replica is here");
             let asked = tokio::time::Instant::now();
             while asked.elapsed() < LONGER_THAN_RETRY {
                 fixture.two.grant_all_votes();

@@ -46,7 +46,7 @@ async fn quiesced_cluster() -> Cluster {
             if led_by(&cluster, 0, group) == Some(0) {
                 return Some(());
             }
-            let _ = cluster.stores[0].node.take_leadership(group).await;
+            let _ = cluster.stores[0].node.try_take_leadership(group).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
             None
         })

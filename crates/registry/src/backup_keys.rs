@@ -20,7 +20,6 @@ impl ControlCommand {
 
 impl Registry {
     /// Returns the ids of the backup's keys; `None` if no store has recorded a key.
-    #[doc(hidden)]
     #[must_use]
     pub fn backup_keys(&self) -> Option<&BackupKeys> {
         self.groups.control.backup_keys.as_ref()

@@ -126,7 +126,6 @@ pub struct Build {
 }
 
 /// The permission to stop one store once.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Permit {
     /// A random id. A renewal gets a new one.
@@ -147,7 +146,6 @@ pub struct Permit {
 }
 
 /// A command that changes the cluster version, the maintenance permits, the backup's key or an erasure. Each is safe to retry.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ControlCommand {
     /// The tags continue those of [`MetaCommand`](super::MetaCommand), which shares the log.

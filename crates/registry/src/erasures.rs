@@ -53,7 +53,6 @@ impl ControlCommand {
 
 impl Registry {
     /// The unfinished and the latest finished erasures, by the id of their keyspace or log.
-    #[doc(hidden)]
     #[must_use]
     pub fn erasures(&self) -> &BTreeMap<u64, Erasure> {
         &self.groups.control.erasures

@@ -52,7 +52,6 @@ mod waits;
 mod wire;
 
 pub use commands::{MetaCommand, MetaReply, meta_command};
-#[doc(hidden)]
 pub use control::{ControlCommand, Permit};
 pub use credential_changes::KEYSPACE_CERTIFICATES_MAX;
 pub use credentials::{CertificateRecord, Credentials, JoinTokenRecord, PutCertificates, UseJoinToken};

@@ -33,7 +33,6 @@ pub fn check_limits(limits: &KeyspaceLimits) -> Result<(), String> {
 }
 
 /// The table of a keyspace's numeric limits: the field name of each, and its place in `limits`.
-#[doc(hidden)]
 pub fn numeric_limits(limits: &mut KeyspaceLimits) -> [(&'static str, &mut Option<u64>); 9] {
     // Destructure exhaustively, so that a new field causes a compile error here.
     let KeyspaceLimits {

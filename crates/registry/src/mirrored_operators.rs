@@ -65,7 +65,6 @@ impl Registry {
     }
 
     /// Whether [`RestoreCommand::mirror`](super::RestoreCommand::mirror) would change nothing.
-    #[doc(hidden)]
     #[must_use]
     pub fn mirrors(&self, primary: &Operators) -> bool {
         let copied = self.copied_operators();

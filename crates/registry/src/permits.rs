@@ -28,13 +28,11 @@ impl ControlCommand {
 
 impl Registry {
     /// Returns the maintenance permits, each with its store.
-    #[doc(hidden)]
     pub fn permits(&self) -> impl Iterator<Item = (u64, &Permit)> {
         self.groups.control.permits.iter().map(|(store, permit)| (*store, permit))
     }
 
     /// Returns a store's maintenance permit.
-    #[doc(hidden)]
     #[must_use]
     pub fn permit(&self, store: u64) -> Option<&Permit> {
         self.groups.control.permits.get(&store)

@@ -66,7 +66,6 @@ impl Registry {
     }
 
     /// The registry of a new cluster without any group.
-    #[doc(hidden)]
     pub fn bootstrap_empty(stores: impl IntoIterator<Item = StoreRecord>) -> Self {
         let mut registry = Self::bootstrap(stores);
         registry.names.remove(&DEFAULT_NAME.to_owned());

@@ -26,7 +26,6 @@ impl GroupRecord {
 impl Registry {
     /// Returns whether this replica of the meta group is a learner that is to become a voter. The replica of a store
     /// that is still joining does not count, because it takes no other replica's vote.
-    #[doc(hidden)]
     pub fn is_being_promoted(&self, replica: &ReplicaRecord) -> bool {
         replica.state() == ReplicaState::Joining
             && self.stores.get(&replica.store).is_some_and(|store| store.state() == StoreState::Member)

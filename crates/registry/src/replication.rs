@@ -80,7 +80,6 @@ impl Registry {
 
     /// Counts the groups for which `applies` holds, including soft-deleted ones and the meta group, and collects a few of their
     /// names. `applies` may depend only on a group's replica placement.
-    #[doc(hidden)]
     #[must_use]
     pub fn sample_all(&self, applies: impl Fn(&GroupRecord) -> bool) -> GroupSample {
         let mut sample = self.sample_with_deleted(&applies);

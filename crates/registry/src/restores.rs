@@ -68,11 +68,9 @@ pub struct Standby {
     #[prost(message, optional, tag = "7")]
     pub(super) mirrored: Option<Operators>,
     /// The sources of the copies whose originals a move has fenced, in ascending order. A third cluster may serve those.
-    #[doc(hidden)]
     #[prost(fixed64, repeated, tag = "8")]
     pub moved: Vec<u64>,
     /// The logs and operators that the promotion could not restore, each with the reason.
-    #[doc(hidden)]
     #[prost(string, repeated, tag = "9")]
     pub omitted: Vec<String>,
 }
@@ -319,14 +317,12 @@ impl RestoreCommand {
 
     /// Applies the changes that the primary has made to its operators. Owners must have this cluster's group ids. The
     /// command needs the cluster version 0.3.
-    #[doc(hidden)]
     #[must_use]
     pub fn mirror(operators: Operators) -> Self {
         Self::new(Step::Mirror(Mirror { operators }))
     }
 
     /// Replaces [`Standby::moved`]. The command needs the cluster version 0.3.
-    #[doc(hidden)]
     #[must_use]
     pub fn moved(sources: BTreeSet<u64>) -> Self {
         Self::new(Step::Moved(Moved { sources: sources.into_iter().collect() }))
@@ -339,7 +335,6 @@ impl RestoreCommand {
     }
 
     /// Like [`Self::complete`], and records [`Standby::omitted`]. Unless that is empty, it needs the cluster version 0.4.
-    #[doc(hidden)]
     #[must_use]
     pub fn complete_without(omitted: Vec<String>) -> Self {
         Self::new(Step::Complete(Promote { names: omitted, ..Promote::default() }))

@@ -106,7 +106,6 @@ impl KeyspaceChange {
 
     /// Returns the request that makes this change to the keyspace `name`, or `None` if it changes nothing. It is the inverse of
     /// [`Self::new`].
-    #[doc(hidden)]
     #[must_use]
     pub fn into_update(self, name: String) -> Option<UpdateKeyspaceRequest> {
         let SetKeyspaceRequest {

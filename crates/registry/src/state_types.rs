@@ -33,20 +33,17 @@ impl StateTypeCommand {
 
 impl Registry {
     /// Returns the finalized version of each state type that has one.
-    #[doc(hidden)]
     pub fn finalized_versions(&self) -> &Versions {
         static NONE: Versions = Versions::new();
         self.groups.control.state_types.as_ref().map_or(&NONE, |types| &types.finalized)
     }
 
     /// Returns the build that the store has last announced.
-    #[doc(hidden)]
     pub fn build_of(&self, store: u64) -> Option<&Build> {
         self.groups.control.state_types.as_ref()?.builds.get(&store)
     }
 
     /// Returns the stores that run replicas, or may get some.
-    #[doc(hidden)]
     pub fn hosting_stores(&self) -> impl Iterator<Item = &StoreRecord> {
         self.stores
             .values()

@@ -39,7 +39,6 @@ impl ClusterVersion {
     }
 
     /// Returns the [feature bits](features) of a store that supports the version.
-    #[doc(hidden)]
     #[must_use]
     pub fn features(self) -> u64 {
         match self {
@@ -51,7 +50,6 @@ impl ClusterVersion {
     }
 
     /// Returns whether a store with these feature bits supports the version.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_supported_by(self, features: u64) -> bool {
         features & self.features() == self.features()
@@ -72,14 +70,12 @@ impl Registry {
     }
 
     /// Returns whether no store has ever run a release before 0.3.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.groups.control.is_new
     }
 
     /// Returns whether the stores have only ever run this release, so that there is no upgrade to roll back.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_only_run_this_release(&self) -> bool {
         self.groups.control.only_release == ClusterVersion::LATEST as u32
@@ -95,7 +91,6 @@ impl Registry {
     }
 
     /// Returns a store that has not announced support for `version`.
-    #[doc(hidden)]
     #[must_use]
     pub fn store_without(&self, version: ClusterVersion) -> Option<&StoreRecord> {
         let mut started = self.stores.values().filter(|store| store.state() != StoreState::Reserved);

@@ -99,7 +99,6 @@ impl Registry {
     }
 
     /// Appends the registry's encoding to `out`.
-    #[doc(hidden)]
     pub fn encode_after(&self, out: &mut Vec<u8>) {
         // Destructure exhaustively, so that a new field causes a compile error here.
         let Self {

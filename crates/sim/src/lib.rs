@@ -4,7 +4,10 @@
 //! - [`raft`] simulates many groups on a few stores, with random faults derived from one seed.
 //! - [`mutations`] defines the deliberate bugs that the model checker and the tests must detect.
 //! - [`linearizability`] checks whether a history of client operations is linearizable.
+#[doc(hidden)]
 pub mod explore;
 pub mod linearizability;
+#[doc(hidden)]
 pub mod mutations;
+#[doc(hidden)]
 pub mod raft;

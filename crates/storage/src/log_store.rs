@@ -298,6 +298,7 @@ impl LogStore {
     /// A checkpoint will soon copy these entries to sled, at many times the cost of the original write. The
     /// caller can avoid that by compacting each log up to the returned index. This scans all groups, so call
     /// it only when [`segment`](Self::segment) has changed.
+    #[doc(hidden)]
     pub fn expiring(&self, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
         let shared = &self.inner.shared;
         shared.lock().expiring(shared.options.live_segments_max, bytes_min)
@@ -458,6 +459,7 @@ impl LogStore {
     }
 
     /// Bytes that have to stay free on the log's file system ([`Options::space_reserve_bytes`]).
+    #[doc(hidden)]
     pub fn space_reserve_bytes(&self) -> u64 {
         self.inner.shared.options.space_reserve_bytes
     }
@@ -465,6 +467,7 @@ impl LogStore {
     /// Returns the index's memory usage in bytes: group states, entry locations and batch offsets. Excludes
     /// cached batches; see [`Stats::cached_bytes`]. This scans all groups, so use it for reports and do not
     /// poll it every second.
+    #[doc(hidden)]
     pub fn index_bytes(&self) -> u64 {
         let state = self.inner.shared.lock();
         let table = state.groups.capacity() * (size_of::<(GroupId, Box<GroupIndex>)>() + 1) * 8 / 7;
@@ -506,6 +509,7 @@ impl LogStore {
 
     /// Returns how long the current group commit has been in flight, in microseconds, or 0 if there is none. A longer stall
     /// of a state machine's disk, reported through [`space_report`](Self::space_report), takes its place. Lock-free.
+    #[doc(hidden)]
     pub fn sync_pending_micros(&self) -> u64 {
         let shared = &self.inner.shared;
         shared.round_micros().max(shared.state_space.stall_micros())
@@ -513,6 +517,7 @@ impl LogStore {
 
     /// Returns the duration of a recent sync in microseconds if the disk is persistently slow, or else 0. It is slow while six
     /// of its last eight syncs took 200 ms or more. Lock-free.
+    #[doc(hidden)]
     pub fn slow_sync_micros(&self) -> u64 {
         let shared = &self.inner.shared;
         shared.counters.slow_syncs.micros(|| shared.micros())

@@ -297,6 +297,7 @@ impl Transport {
     }
 
     /// Adds `features` to the bits that this store advertises in future handshakes.
+    #[doc(hidden)]
     pub fn announce(&self, features: u64) {
         self.shared.features.fetch_or(features, Ordering::Relaxed);
     }
@@ -330,6 +331,7 @@ impl Transport {
     /// This method is never inlined, so that the service is compiled at this crate's optimisation level.
     #[must_use]
     #[inline(never)]
+    #[doc(hidden)]
     pub fn peer_routes(&self) -> Routes {
         Routes::new(self.peer_service())
     }
@@ -391,6 +393,7 @@ impl Transport {
     /// Returns the round-trip times of the probes on each outbound connection, ordered by store. A busy log
     /// connection sends no probes.
     #[must_use]
+    #[doc(hidden)]
     pub fn round_trips(&self) -> Vec<(StoreId, Lane, Times)> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
         let lanes = peers.values().flat_map(|peer| [&peer.control, &peer.log]);
@@ -401,6 +404,7 @@ impl Transport {
 
     /// Returns the received but unprocessed bytes from all peers.
     #[must_use]
+    #[doc(hidden)]
     pub fn received_bytes_waiting(&self) -> u64 {
         self.shared.budget.used()
     }
@@ -411,6 +415,7 @@ impl Transport {
     }
 
     /// Changes the message and byte limits of every send queue. Queued messages are kept.
+    #[doc(hidden)]
     pub fn set_backlog_threshold(&self, messages: usize, bytes: usize) {
         self.shared.queue_limits.messages.store(messages.max(1), Ordering::Relaxed);
         self.shared.queue_limits.bytes.store(bytes.max(1), Ordering::Relaxed);
@@ -425,6 +430,7 @@ impl Transport {
 
     /// Returns the message and byte limits of every send queue.
     #[must_use]
+    #[doc(hidden)]
     pub fn backlog_threshold(&self) -> (usize, usize) {
         let limits = &self.shared.queue_limits;
         (limits.messages.load(Ordering::Relaxed), limits.bytes.load(Ordering::Relaxed))

@@ -154,9 +154,9 @@ pub fn dial_tunnel(
     }
 }
 
+#[doc(hidden)]
 impl Transport {
     /// Returns a channel to the services of a peer's listener. It connects on first use, and reconnects when necessary.
-    #[doc(hidden)]
     #[must_use]
     pub fn channel(&self, store: StoreId) -> Channel {
         let shared = Arc::clone(&self.shared);
@@ -167,7 +167,6 @@ impl Transport {
     }
 
     /// Like [`Self::channel`], but reaches the server to which the peer passes its [tunnels](Self::accept_tunnel).
-    #[doc(hidden)]
     #[must_use]
     pub fn tunnel(&self, store: StoreId) -> Channel {
         let shared = Arc::clone(&self.shared);
@@ -178,14 +177,12 @@ impl Transport {
     }
 
     /// Returns whether this store's control connection to `store` is up.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_linked(&self, store: StoreId) -> bool {
         self.shared.is_linked(store)
     }
 
     /// Returns the recent round-trip time to `store`, without the delays of a busy moment.
-    #[doc(hidden)]
     #[must_use]
     pub fn distance(&self, store: StoreId) -> Option<std::time::Duration> {
         self.shared.reports.round_trip(store)
@@ -193,7 +190,6 @@ impl Transport {
 
     /// Returns a number that changes whenever the link to `store` goes up or down. New calls should then use a new channel:
     /// the old one may be dead, or relayed without need.
-    #[doc(hidden)]
     #[must_use]
     pub fn link_generation(&self, store: StoreId) -> u64 {
         self.shared.peer(store).map_or(0, |peer| {
@@ -205,7 +201,6 @@ impl Transport {
     /// Completes the handshake of a connection that begins with [`TUNNEL_FIRST_BYTE`]. If this store is the destination and
     /// `is_serving`, returns a token, and the caller serves the connection until that is cancelled. Otherwise it returns `None`
     /// once the connection was refused, or was relayed to its end.
-    #[doc(hidden)]
     pub async fn accept_tunnel(
         &self,
         connection: &mut (impl AsyncRead + AsyncWrite + Unpin),

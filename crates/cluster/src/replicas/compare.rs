@@ -334,12 +334,12 @@ impl ComparerState {
         self.node.set_divergence(group, Some(what.clone()));
         if wrong.contains(&self.node.store()) {
             let successor = record.voters().map(|r| StoreId(r.store)).find(|store| !wrong.contains(store));
-            let replaced = match self.node.transfer_leadership(group, successor).await {
-                Ok(_) => self.node.replace_state(group, what).await,
+            let replaced = match self.node.try_transfer_leadership(group, successor).await {
+                Ok(_) => self.node.try_replace_state(group, what).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = replaced {
-                tracing::warn!(%group, error, "the leader's own state has diverged, and cannot be replaced yet");
+                tracing::warn!(%group, %error, "the leader's own state has diverged, and cannot be replaced yet");
             }
             return;
         }

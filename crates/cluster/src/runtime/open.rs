@@ -122,7 +122,7 @@ impl DataDir {
             }
         }
         if note.lineage == 0 {
-            note.lineage = pontoon_node::create_joining_lineage(&self.log, random_u64()?)
+            note.lineage = pontoon_node::lineage::create_joining_lineage(&self.log, random_u64()?)
                 .context("cannot initialise the data directory")?;
         }
         // Persist the new store's identity before sending the join request, so that after a restart it asks to

@@ -112,10 +112,10 @@ pub(crate) fn check_complete(
 /// Fetches the registry from the other stores after it was lost locally, and waits until it is restored.
 pub async fn fetch_registry(node: &Node) {
     if let Err(alone) =
-        node.replace_state(META_GROUP, "the registry's checkpoint was missing at start-up").await
+        node.try_replace_state(META_GROUP, "the registry's checkpoint was missing at start-up").await
     {
         // The registry has no other replica, so the local Raft log has all of its entries.
-        tracing::warn!(alone, "rebuilding the registry from this store's own log");
+        tracing::warn!(%alone, "rebuilding the registry from this store's own log");
         return;
     }
     while node.lost_states().contains(&META_GROUP) {

@@ -186,14 +186,12 @@ impl Cut {
     }
 
     /// The ownership state as of the snapshot. It does not include the registry's announcement of a load.
-    #[doc(hidden)]
     #[must_use]
     pub fn ownership(&self) -> Ownership {
         self.ownership
     }
 
     /// The compacted revision, or -1.
-    #[doc(hidden)]
     #[must_use]
     pub fn compact_revision(&self) -> i64 {
         self.header.compact_revision
@@ -211,7 +209,6 @@ impl Cut {
     ///
     /// # Errors
     /// The engine fails.
-    #[doc(hidden)]
     pub fn hash(self) -> Result<u64, StoreError> {
         let Self { tables, snapshot, slot, meta, side, .. } = self;
         Ok(current_versions(&ReadSnapshot { tables: &tables, snapshot, slot, meta })? ^ hash(&side.0))
@@ -302,6 +299,7 @@ fn hash(others: &[Other]) -> u64 {
 impl Keyspace {
     /// The position of the last entry that this replica has applied.
     #[must_use]
+    #[doc(hidden)]
     pub fn moment(&self) -> Moment {
         Moment { term: self.term().0, index: self.applied().0 }
     }
@@ -312,6 +310,7 @@ impl Keyspace {
     /// # Errors
     /// The engine fails, this replica lost its state and has not fetched it again yet, or a restore into the
     /// keyspace is unfinished.
+    #[doc(hidden)]
     pub fn shipment(&self, since: Option<&KeyspaceMark>) -> Result<Shipment, StoreError> {
         Ok(self.cut()?.since_or_full(since))
     }

@@ -65,28 +65,13 @@ pub struct LiveKeys {
     prefix: Vec<u8>,
     parser: Parser,
     live: BTreeMap<Bytes, KeyValue>,
-    /// The sum of [`LiveKeys::footprint`] over `live`, and its limit.
-    bytes: u64,
-    bytes_max: u64,
 }
 
 impl LiveKeys {
     /// An empty prefix selects all keys.
     #[must_use]
     pub fn new(prefix: &[u8]) -> Self {
-        Self {
-            prefix: prefix.to_vec(),
-            parser: Parser::default(),
-            live: BTreeMap::new(),
-            bytes: 0,
-            bytes_max: u64::MAX,
-        }
-    }
-
-    /// Makes a write fail once the collected keys take more memory than `bytes_max`.
-    #[must_use]
-    pub fn limited_to(self, bytes_max: u64) -> Self {
-        Self { bytes_max, ..self }
+        Self { prefix: prefix.to_vec(), parser: Parser::default(), live: BTreeMap::new() }
     }
 
     /// Estimates the memory that a key takes in a map, with its value.
@@ -119,12 +104,11 @@ impl io::Write for LiveKeys {
         feed(&mut self.parser, bytes, |key, pair| {
             // Remove the key's previous entry first. An insert would keep the old map key, which shares its
             // buffer with the old value.
-            self.bytes -= self.live.remove(key).as_ref().map_or(0, Self::footprint);
+            self.live.remove(key);
             if let Some(pair) = pair.filter(|_| key.starts_with(&self.prefix)) {
-                self.bytes += Self::footprint(&pair);
                 self.live.insert(pair.key.clone(), pair);
             }
-            if self.bytes > self.bytes_max { Err(Self::too_large(self.bytes_max)) } else { Ok(()) }
+            Ok(())
         })
     }
 

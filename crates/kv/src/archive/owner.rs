@@ -29,22 +29,20 @@ pub(crate) fn term_base_now() -> u64 {
     wall_clock().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }
 
+#[doc(hidden)]
 impl Engine {
     /// The gate that every client of a keyspace or a log must pass.
-    #[doc(hidden)]
     #[must_use]
     pub fn fence_gate(&self) -> &FenceGate {
         &self.tables().fence_gate
     }
 
     /// Records whether the ownership log fences all keyspaces of the cluster, including future ones.
-    #[doc(hidden)]
     pub fn set_taken_over(&self, is_taken_over: bool) {
         self.tables().is_taken_over.store(is_taken_over, Ordering::Relaxed);
     }
 
     /// Whether a new keyspace would be fenced, as of this store's last read of the ownership log.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_taken_over(&self) -> bool {
         self.tables().is_taken_over.load(Ordering::Relaxed)
@@ -79,6 +77,7 @@ impl Keyspace {
 
     /// The unfinished restore into this keyspace, by the locally applied state.
     #[must_use]
+    #[doc(hidden)]
     pub fn unfinished_restore(&self) -> Option<UnfinishedRestore> {
         let load = UnfinishedRestore::from(self.control().restore()?);
         // Earlier releases take `follows` to mean that the keyspace has its source's state, and a live source.
@@ -138,6 +137,7 @@ impl Keyspace {
     /// Returns the commands, in order, after which `wanted` is the keyspace's only fence of a standby. While the keyspace is
     /// being loaded, they need the cluster version 0.4.
     #[must_use]
+    #[doc(hidden)]
     pub fn fence_commands(&self, wanted: Option<u64>) -> Vec<Bytes> {
         let root = Caller::User { name: ROOT.into(), revision: u64::MAX };
         let control = self.control();

@@ -81,14 +81,12 @@ impl Replayer {
     }
 
     /// Begins a saved keyspace, for a keyspace that has the same file's versions before the revision `reached`.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_saved(reached: i64) -> Self {
         Self { is_saved: true, awaits_author: true, ..Self::new(reached, false, true) }
     }
 
     /// Returns the requests that apply an etcd's changes, which are sorted by position.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_changes(changes: &[Change]) -> Vec<Replay> {
         let (mut ready, mut records, mut record) = (Vec::new(), BytesMut::new(), Vec::new());

@@ -39,7 +39,6 @@ impl SavedState {
 
 impl Cut {
     /// Returns the snapshot in the format of `pontoon keyspace save`.
-    #[doc(hidden)]
     #[must_use]
     pub fn saved(&self) -> SavedState {
         SavedState { image: self.image(), file: Some(SnapshotWriter::new(io::sink())) }
@@ -57,6 +56,7 @@ impl Keyspace {
 
     /// Whether the keyspace's own authentication (`etcdctl auth enable`) is on.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_auth_enabled(&self) -> bool {
         self.control().auth.is_enabled()
     }

@@ -18,6 +18,7 @@ use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{Cursor, SlotState, is_unfinished};
 
+#[doc(hidden)]
 impl Engine {
     /// Selects the keyspaces and logs that stay dormant (unopened until first use). Calls `stays_closed` with
     /// the applied index of each one that has no pending work, and leaves it dormant if that returns true.

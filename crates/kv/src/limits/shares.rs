@@ -47,7 +47,6 @@ impl WatcherShare {
     }
 
     /// Like [`Self::reporting_to`], with the cause of each refusal that counts as a failure.
-    #[doc(hidden)]
     #[must_use]
     pub fn reporting_causes_to(self, refused: impl Fn(FailureCause) + Send + Sync + 'static) -> Self {
         Self { refused: Some(Arc::new(move |_, cause| cause.into_iter().for_each(&refused))), ..self }

@@ -83,6 +83,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine fails.
+    #[doc(hidden)]
     pub fn open_log(&self, group: GroupId) -> Result<LogMachine, MachineError> {
         LogMachine::open(self, group).map_err(|e| machine_error(group, e))
     }

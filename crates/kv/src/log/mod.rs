@@ -40,8 +40,7 @@ pub(crate) mod internal {
     pub use super::records::fingerprint;
     pub use super::state::{pin, position};
     pub use super::trim_command::{
-        ID_RECORD_BYTES, IDS_PER_COMMAND, REMEMBERED_IDS, Remember, SNAPSHOT_BYTES_MAX, Trim, TrimOutcome,
-        TrimReply,
+        ID_RECORD_BYTES, REMEMBERED_IDS, Remember, SNAPSHOT_BYTES_MAX, Trim, TrimOutcome, TrimReply,
     };
 }
 

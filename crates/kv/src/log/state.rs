@@ -144,7 +144,6 @@ impl LogState {
     }
 
     /// This replica's view of the log's access barriers.
-    #[doc(hidden)]
     #[must_use]
     pub fn gate(&self) -> &AccessGate {
         &self.gate

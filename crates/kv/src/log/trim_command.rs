@@ -12,7 +12,7 @@ pub const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 /// The number of most recently trimmed entries whose ids a log remembers. All replicas must use the same value.
 pub const REMEMBERED_IDS: usize = 1 << 16;
 /// The most ids in one [`Remember`] command.
-pub const IDS_PER_COMMAND: usize = 1 << 14;
+pub(crate) const IDS_PER_COMMAND: usize = 1 << 14;
 /// The length of an id with its fingerprint.
 pub const ID_RECORD_BYTES: usize = 16 + 8;
 

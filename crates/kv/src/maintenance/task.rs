@@ -78,6 +78,7 @@ impl Watched {
 
 impl Engine {
     /// Makes [`run_maintenance`] examine a keyspace again, even if it is idle, because [`Consensus::retention`] has changed for it.
+    #[doc(hidden)]
     pub fn retention_changed(&self, group: GroupId) {
         if let Some(keyspace) = self.keyspace(group) {
             self.note_changed(&keyspace);

@@ -197,6 +197,7 @@ impl Keyspace {
 
     /// Freezes a soft-deleted keyspace so that it can be undeleted unchanged: no lease expires and nothing is
     /// compacted.
+    #[doc(hidden)]
     pub fn set_frozen(&self, frozen: bool) {
         self.is_frozen.store(frozen, Ordering::Relaxed);
     }
@@ -217,6 +218,7 @@ impl Keyspace {
 
     /// Whether the state was lost and has not been fetched again yet. Reads on this store fail in that case.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_withheld(&self) -> bool {
         self.applied.load(Ordering::Acquire) < self.withheld_until.load(Ordering::Acquire)
     }
@@ -247,6 +249,7 @@ impl Keyspace {
 
     /// Returns a receiver of the latest applied revision.
     #[must_use]
+    #[doc(hidden)]
     pub fn subscribe(&self) -> watch::Receiver<i64> {
         self.revision.subscribe()
     }
@@ -273,13 +276,6 @@ impl Keyspace {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether a leader change would restart the TTLs of leases, as it does until an upgrade from 0.2 is finalized.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn has_restarted_leases(&self) -> bool {
-        self.leases().would_restart()
-    }
-
     /// Alarms, users and roles as applied here.
     pub(crate) fn control(&self) -> Arc<Control> {
         Arc::clone(&self.control.read().unwrap_or_else(PoisonError::into_inner))
@@ -287,6 +283,7 @@ impl Keyspace {
 
     /// Whether the keyspace rejects puts because it has the NOSPACE alarm.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_out_of_space(&self) -> bool {
         self.control().has_alarm(AlarmType::Nospace)
     }
@@ -294,6 +291,7 @@ impl Keyspace {
     /// Whether the quota raised the NOSPACE alarm, which then clears automatically. Otherwise a client raised
     /// it.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_over_quota(&self) -> bool {
         self.control().is_over_quota()
     }

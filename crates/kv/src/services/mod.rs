@@ -144,18 +144,21 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// The largest message that the services accept.
     #[must_use]
+    #[doc(hidden)]
     pub fn message_bytes_max(&self) -> usize {
         self.0.limits.request_bytes_max + MESSAGE_OVERHEAD_BYTES
     }
 
     /// Returns the limit on the operations of one transaction.
     #[must_use]
+    #[doc(hidden)]
     pub fn txn_ops_max(&self) -> usize {
         self.0.limits.txn_ops_max
     }
 
     /// Returns the limit on the watchers of all streams.
     #[must_use]
+    #[doc(hidden)]
     pub fn watchers_max(&self) -> usize {
         self.0.limits.watchers_max
     }
@@ -177,12 +180,14 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// `etcdserverpb.KV`, streaming long lists in less time and memory.
     #[must_use]
+    #[doc(hidden)]
     pub fn kv_with_lists(&self) -> Lists<KvServer<Self>> {
         Lists(self.kv())
     }
 
     /// As [`kv_with_lists`](Self::kv_with_lists), with a fast path for small calls.
     #[must_use]
+    #[doc(hidden)]
     pub fn kv_fast_path(&self) -> FastPathKv<C> {
         FastPathKv::new(self)
     }

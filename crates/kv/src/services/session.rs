@@ -94,6 +94,7 @@ impl Credentials {
 impl Keyspace {
     /// Returns whether authentication is enabled, and a request's credentials are those of a user with the role `root`.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_root(&self, metadata: &HeaderMap, extensions: &Extensions) -> bool {
         let control = self.control();
         let caller = Credentials::by(metadata, extensions).resolve(&control.auth, 0);

@@ -23,7 +23,7 @@ pub(crate) const REASON: &str = "it was given up for lost when its cluster was r
 ///
 /// # Errors
 /// The record cannot be read or written.
-pub fn give_up_stores(log: &LogStore, stores: &BTreeSet<StoreId>) -> Result<(), LineageError> {
+pub(crate) fn give_up_stores(log: &LogStore, stores: &BTreeSet<StoreId>) -> Result<(), LineageError> {
     let mut all = read(log)?;
     let before = all.len();
     all.extend(stores);

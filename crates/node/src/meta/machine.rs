@@ -66,7 +66,7 @@ impl RegistryMachine {
     /// Returns whether a store that has run before still has a usable checkpoint. If one of its two files is damaged or
     /// missing, writes it again from the other. If neither is usable, they are quarantined, so that
     /// [`open`](Self::open) starts from its `bootstrap`; the real state must then come from another store
-    /// ([`Node::replace_state`](crate::Node::replace_state)).
+    /// ([`Node::try_replace_state`](crate::Node::try_replace_state)).
     ///
     /// # Errors
     /// The directory cannot be read or written.
@@ -101,7 +101,6 @@ impl RegistryMachine {
     ///
     /// # Errors
     /// The log store has failed.
-    #[doc(hidden)]
     pub fn record_initial(log: &LogStore, registry: &Registry) -> Result<(), NoteError> {
         if registry.founders.is_empty() || Self::initial(log).is_some() {
             return Ok(());
@@ -114,7 +113,6 @@ impl RegistryMachine {
     }
 
     /// Returns the registry that [`record_initial`](Self::record_initial) has recorded.
-    #[doc(hidden)]
     #[must_use]
     pub fn initial(log: &LogStore) -> Option<Registry> {
         Registry::decode(&log.note(INITIAL_NOTE)?[..]).ok()

@@ -105,51 +105,6 @@ impl Node {
         self.control(group, |answer| Input::ReplaceState { group, reason, answer }).await
     }
 
-    /// Calls [`Node::try_transfer_leadership`].
-    ///
-    /// # Errors
-    /// The message of its error.
-    #[doc(hidden)]
-    pub async fn transfer_leadership(&self, group: GroupId, to: Option<StoreId>) -> Result<(), String> {
-        self.try_transfer_leadership(group, to).await.map_err(|error| error.to_string())
-    }
-
-    /// Calls [`Node::try_offer_leadership`].
-    ///
-    /// # Errors
-    /// The message of its error.
-    #[doc(hidden)]
-    pub async fn offer_leadership(&self, group: GroupId, to: StoreId) -> Result<(), String> {
-        self.try_offer_leadership(group, to).await.map_err(|error| error.to_string())
-    }
-
-    /// Calls [`Node::try_take_leadership`].
-    ///
-    /// # Errors
-    /// The message of its error.
-    #[doc(hidden)]
-    pub async fn take_leadership(&self, group: GroupId) -> Result<(), String> {
-        self.try_take_leadership(group).await.map_err(|error| error.to_string())
-    }
-
-    /// Calls [`Node::try_change_election_timer`].
-    ///
-    /// # Errors
-    /// The message of its error.
-    #[doc(hidden)]
-    pub async fn change_election_timer(&self, group: GroupId, millis: u64) -> Result<(), String> {
-        self.try_change_election_timer(group, millis).await.map_err(|error| error.to_string())
-    }
-
-    /// Calls [`Node::try_replace_state`].
-    ///
-    /// # Errors
-    /// The message of its error.
-    #[doc(hidden)]
-    pub async fn replace_state(&self, group: GroupId, reason: impl Into<String>) -> Result<(), String> {
-        self.try_replace_state(group, reason).await.map_err(|error| error.to_string())
-    }
-
     /// Waits until the group has a leader and a term for which `fits` holds, and returns them. The leader that this store knows
     /// at the start may have been deposed, so a quorum must confirm it.
     #[doc(hidden)]

@@ -75,6 +75,7 @@ impl Node {
 
     /// Closes a group whose replica has stopped, and waits for its writes in flight, so that this process can open it
     /// again.
+    #[doc(hidden)]
     pub async fn reset_group(&self, group: GroupId) {
         self.close_group(group).await;
         // The log store completes writes in order, so an empty write completes after all earlier ones.

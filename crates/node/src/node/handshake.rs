@@ -98,12 +98,11 @@ impl Node {
 
     /// Sets the stores that were removed from the cluster, each with a reason. A process that connects as one of them
     /// is rejected with that reason, and is fenced.
-    #[doc(hidden)]
-    pub fn set_removed_stores(&self, removed: BTreeMap<StoreId, String>) {
+    pub(crate) fn set_removed_stores(&self, removed: BTreeMap<StoreId, String>) {
         self.lineages().set_removed(removed);
     }
 
-    /// Returns whether a store was removed, by [`Node::set_removed_stores`] or by a recovery from quorum loss.
+    /// Returns whether a store was removed, by the registry or by a recovery from quorum loss.
     #[must_use]
     #[doc(hidden)]
     pub fn is_removed(&self, store: StoreId) -> bool {

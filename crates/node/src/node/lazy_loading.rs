@@ -15,6 +15,7 @@ impl Node {
     /// Registers a replica as dormant: it stays on disk, and the application opens it only when it is
     /// [woken](Node::take_woken). `applied` is its state machine's applied index. Returns `false` if the
     /// replica has pending work, and should be opened now.
+    #[doc(hidden)]
     pub fn leave_dormant(&self, group: GroupId, applied: LogIndex) -> bool {
         let _not_opened = self.inner.opening.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(state) = self.inner.log.group(group) else { return false };
@@ -28,18 +29,21 @@ impl Node {
     /// Returns the last log index of a dormant (not loaded) replica, or `None` if the replica is open, woken
     /// or absent.
     #[must_use]
+    #[doc(hidden)]
     pub fn dormant_at(&self, group: GroupId) -> Option<LogIndex> {
         self.inner.dormant.last(group)
     }
 
     /// Returns the number of dormant replicas, including woken ones that are not open yet.
     #[must_use]
+    #[doc(hidden)]
     pub fn dormant_count(&self) -> usize {
         self.inner.dormant.count()
     }
 
     /// Lists up to `most` dormant replicas with their last indexes, starting at the group `from`.
     #[must_use]
+    #[doc(hidden)]
     pub fn dormant_groups(&self, from: GroupId, most: usize) -> Vec<(GroupId, LogIndex)> {
         self.inner.dormant.list(from, most)
     }
@@ -53,11 +57,13 @@ impl Node {
     /// Returns up to `most` dormant replicas that the application should now open, the most urgent first. A
     /// replica may be returned twice.
     #[must_use]
+    #[doc(hidden)]
     pub fn take_woken(&self, most: usize) -> Vec<GroupId> {
         self.inner.dormant.take_woken(most)
     }
 
     /// Waits until [`Node::take_woken`] has a replica to return. Supports one waiting task, and is cancel safe.
+    #[doc(hidden)]
     pub async fn until_woken(&self) {
         self.inner.dormant.until_woken().await;
     }
@@ -65,6 +71,7 @@ impl Node {
     /// Starts to collect the groups that are opened or closed, commit entries, or change their leader or
     /// members. All currently open groups count as changed.
     #[must_use]
+    #[doc(hidden)]
     pub fn changed_groups(&self) -> ChangedGroups {
         let changed = self.inner.activity.listen();
         let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
@@ -80,6 +87,7 @@ impl Node {
 
     /// Returns the number of groups that this store leads.
     #[must_use]
+    #[doc(hidden)]
     pub fn groups_led(&self) -> usize {
         self.inner.activity.leaders().get(&self.store()).copied().unwrap_or(0)
     }

@@ -114,8 +114,7 @@ impl Node {
     /// Returns the groups that were not open here when a remote candidate requested their vote, since the
     /// last call. An application that opens many replicas should open these first.
     #[must_use]
-    #[doc(hidden)]
-    pub fn take_vote_requested(&self) -> Vec<GroupId> {
+    pub(crate) fn take_vote_requested(&self) -> Vec<GroupId> {
         self.inner.asked.take()
     }
 

@@ -32,24 +32,28 @@ impl Node {
 
     /// Returns the latency distribution of local proposals of a class, including cancelled ones.
     #[must_use]
+    #[doc(hidden)]
     pub fn proposal_times(&self, class: Class) -> Times {
         self.inner.times.proposals.get(class).times()
     }
 
     /// Returns the latency distribution of `StateMachine::apply` calls.
     #[must_use]
+    #[doc(hidden)]
     pub fn apply_times(&self) -> Times {
         self.inner.times.applies.times()
     }
 
     /// Returns whether flow control is holding back commands of a group that this store leads.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_throttled(&self, group: GroupId) -> bool {
         self.shared(group).is_some_and(|shared| shared.waits_for_room())
     }
 
     /// Returns whether a group has had no leader for more than three election timeouts.
     #[must_use]
+    #[doc(hidden)]
     pub fn lacks_leader(&self, group: GroupId) -> bool {
         let timer = Duration::from_millis(self.config().election_timer_ms);
         self.shared(group)

@@ -102,7 +102,7 @@ impl StoreHealth {
     /// Returns whether the store can take a replica or another lasting duty: it is connected, and its disk does not hang while
     /// that of one of `all` stores is clearly better. A late probe alone does not change the answer.
     #[must_use]
-    pub fn can_take_replica(&self, all: &[Self]) -> bool {
+    pub(crate) fn can_take_replica(&self, all: &[Self]) -> bool {
         let is_outdone =
             self.has_hanging_disk() && all.iter().any(|it| it.has_better_disk_than(self.disk_wait));
         !self.is_disconnected && !is_outdone

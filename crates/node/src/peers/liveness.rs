@@ -22,7 +22,7 @@ pub fn connected_peers(node: &Node) -> BTreeSet<u64> {
     peers_where(node, |health| !health.is_disconnected)
 }
 
-/// Returns the ids of this store and of all that [can take a replica](StoreHealth::can_take_replica). Placement and changes of the
+/// Returns the ids of this store and of all that can take a replica. Placement and changes of the
 /// membership count on these.
 #[must_use]
 pub fn alive_stores(node: &Node) -> BTreeSet<u64> {

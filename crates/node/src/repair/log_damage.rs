@@ -34,9 +34,9 @@ pub struct LogScrub {
     log: Scrub,
 }
 
+#[doc(hidden)]
 impl Node {
     /// Returns the damage in the log and in the registry's files that is not repaired yet.
-    #[doc(hidden)]
     #[must_use]
     pub fn log_damage(&self) -> Vec<LogDamage> {
         let in_log = self.log().damage().into_iter();
@@ -48,7 +48,6 @@ impl Node {
     }
 
     /// Returns the number of times that such damage was found since the store started.
-    #[doc(hidden)]
     #[must_use]
     pub fn log_damage_found(&self) -> u64 {
         self.log().damage_found() + self.registry_files().map_or(0, |files| files.damage_found())
@@ -57,7 +56,6 @@ impl Node {
     /// Verifies about `bytes_max` of the log, or the registry's two files. Returns the bytes read, which may be
     /// 0, or `None` when the pass is complete; `cursor` is then at the start of the next pass. Blocks on the
     /// disk.
-    #[doc(hidden)]
     pub fn scrub_log(&self, cursor: &mut LogScrub, bytes_max: u64) -> Option<u64> {
         if !std::mem::replace(&mut cursor.is_past_registry, true) {
             return Some(self.registry_files().map_or(0, |files| files.scrub()));
@@ -69,7 +67,6 @@ impl Node {
 
     /// Advances the repair of all [damage](Node::log_damage), without waiting for any of it, and checkpoints the
     /// registry if it has changed. Call it about once a second.
-    #[doc(hidden)]
     pub async fn repair_log(&self) {
         for entries in self.log().damaged_entries().chunk_by(|a, b| a.0 == b.0) {
             let (group, indexes) = (entries[0].0, entries.iter().map(|(_, index)| *index).collect());
@@ -84,7 +81,6 @@ impl Node {
     }
 
     /// Writes the changes that the registry's files lack.
-    #[doc(hidden)]
     pub async fn checkpoint_registry(&self) {
         if let Some(files) = self.registry_files().filter(|files| files.are_behind()) {
             // The task fails only while the runtime shuts down.

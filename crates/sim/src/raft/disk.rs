@@ -143,7 +143,7 @@ impl Volume {
 
     /// Lets this disk simulate the loss of its last synced group commit (`lose_last`).
     #[must_use]
-    pub fn forgetful(mut self) -> Self {
+    pub(crate) fn forgetful(mut self) -> Self {
         self.last = Some(Last { before: self.durable.clone(), ..Last::default() });
         self
     }
@@ -176,7 +176,7 @@ impl Volume {
 
     /// The group commit number and the ticket (the core's write sequence number) of the oldest unsynced
     /// batch.
-    pub fn oldest_pending(&self) -> Option<(u64, Ticket)> {
+    pub(crate) fn oldest_pending(&self) -> Option<(u64, Ticket)> {
         self.pending.iter().find_map(|(round, write)| match write {
             Write::Persist(persist, _) => Some((*round, persist.ticket)),
             Write::Compact(..) => None,
@@ -184,7 +184,7 @@ impl Volume {
     }
 
     /// The group commit number of the newest unsynced write, or 0 if there is none.
-    pub fn newest_round(&self) -> u64 {
+    pub(crate) fn newest_round(&self) -> u64 {
         self.pending.back().map_or(0, |(round, _)| *round)
     }
 
@@ -215,13 +215,13 @@ impl Volume {
 
     /// The group commit number of the last durable record; 0 if there is none, or if this volume does not
     /// simulate losing it.
-    pub fn last_round(&self) -> u64 {
+    pub(crate) fn last_round(&self) -> u64 {
         self.last.as_ref().map_or(0, |last| last.round)
     }
 
     /// Discards the last synced group commit, as if its disk record were corrupt. Call it between a crash and
     /// the next start.
-    pub fn lose_last(&mut self) {
+    pub(crate) fn lose_last(&mut self) {
         let Some(last) = &mut self.last else { return };
         last.writes.clear();
         last.round = 0;
@@ -332,12 +332,12 @@ impl Disk {
     }
 
     /// The group commit number of the last durable record; see [`Volume::last_round`].
-    pub fn last_round(&self) -> u64 {
+    pub(crate) fn last_round(&self) -> u64 {
         self.0.borrow().last_round()
     }
 
     /// Discards the last synced group commit, as if its disk record were corrupt; see [`Volume::lose_last`].
-    pub fn lose_last(&self) {
+    pub(crate) fn lose_last(&self) {
         self.0.borrow_mut().lose_last();
     }
 

@@ -81,7 +81,7 @@ pub struct Profile {
 }
 
 /// One in this many simulation seeds generates a cluster with hundreds of Raft groups.
-pub const CROWD_EVERY: u64 = 20;
+pub(crate) const CROWD_EVERY: u64 = 20;
 
 impl Profile {
     /// Generates the profile for `seed`.

@@ -255,7 +255,7 @@ impl Store {
 
     /// Corrupts the disk's last durable record (group commit), which then looks partly written. Call it after
     /// a crash.
-    pub fn lose_last_record(&mut self) {
+    pub(crate) fn lose_last_record(&mut self) {
         for group in self.last_record() {
             if let Some(replica) = self.replicas.get_mut(&group) {
                 replica.disk.lose_last();
@@ -268,7 +268,7 @@ impl Store {
 
     /// Records which replicas have recovered from a possibly lost log tail. Returns `true` if this completes
     /// the whole store's recovery.
-    pub fn note_settled(&mut self) -> bool {
+    pub(crate) fn note_settled(&mut self) -> bool {
         let mut settled = self.doubt && self.up;
         for replica in self.replicas.values_mut() {
             let in_doubt = replica.group.as_ref().is_none_or(Group::in_doubt);

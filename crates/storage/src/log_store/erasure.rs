@@ -6,12 +6,12 @@ use pontoon_raft_core::types::{GroupId, ReplicaId};
 use super::LogStore;
 use crate::erasure::{Erasure, ErasureStatus};
 
+#[doc(hidden)]
 impl LogStore {
     /// Begins to remove the entries of all replicas that were destroyed so far from the store's files. It replaces an erasure
     /// in progress. The work is background maintenance until `urgent_at`, and urgent from then on.
     ///
     /// It rewrites the cold tier and checkpoints the whole journal, so let one erasure serve many replicas.
-    #[doc(hidden)]
     pub fn begin_erasure(&self, urgent_at: Instant) {
         let shared = &self.inner.shared;
         shared.lock().erasure = Erasure::Requested { urgent_at };
@@ -19,7 +19,6 @@ impl LogStore {
     }
 
     /// Returns the state of the last erasure since the store was opened.
-    #[doc(hidden)]
     pub fn erasure(&self) -> ErasureStatus {
         let state = self.inner.shared.lock();
         match state.erasure.status() {
@@ -29,7 +28,6 @@ impl LogStore {
     }
 
     /// Returns every group that has or had a replica on this store, sorted, each with its latest replica.
-    #[doc(hidden)]
     pub fn known_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
         let state = self.inner.shared.lock();
         let destroyed = state.tombs.iter().filter(|(id, _)| !state.groups.contains_key(id));

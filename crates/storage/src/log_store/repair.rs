@@ -23,12 +23,14 @@ impl LogStore {
 
     /// Returns the number of times that damage was found, including during recovery. A file counts once until
     /// it is repaired.
+    #[doc(hidden)]
     pub fn damage_found(&self) -> u64 {
         self.inner.shared.lock().damage.found
     }
 
     /// Returns the entries that failed a read and are still in their logs, sorted. To repair one, compact the
     /// log past it once the state machine durably includes it.
+    #[doc(hidden)]
     pub fn damaged_entries(&self) -> Vec<(GroupId, LogIndex)> {
         let state = &mut *self.inner.shared.lock();
         state.damage.entries(&state.groups)

@@ -114,7 +114,10 @@ impl Replicas for ReplicasService {
             // state after the next comparison of the group's replicas.
             return Err(Status::unavailable("the replica is being opened"));
         }
-        self.node.replace_state(group, reason).await.map_err(Status::failed_precondition)?;
+        self.node
+            .try_replace_state(group, reason)
+            .await
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(ReplaceReply {}))
     }
 }

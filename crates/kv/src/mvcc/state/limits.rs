@@ -354,6 +354,7 @@ impl Tenant for Keyspace {
 impl Keyspace {
     /// Whether writes that are proposed through this store record the client's identity and the time.
     #[must_use]
+    #[doc(hidden)]
     pub fn records_authors(&self) -> bool {
         self.allowance.records_authors.load(Ordering::Relaxed)
     }
@@ -419,6 +420,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// The keyspace is at its limit.
+    #[doc(hidden)]
     pub fn take_connection(self: &Arc<Self>, limited: &Limited) -> Result<QuotaPermit, Status> {
         let count = self.allowance.connections.load(Ordering::Relaxed) as u64
             + limited.elsewhere.connections.load(Ordering::Relaxed);
@@ -437,18 +439,21 @@ impl Keyspace {
 
     /// The number of the keyspace's leases.
     #[must_use]
+    #[doc(hidden)]
     pub fn lease_count(&self) -> usize {
         self.leases().len()
     }
 
     /// The number of the keyspace's watchers on this store.
     #[must_use]
+    #[doc(hidden)]
     pub fn watch_count(&self) -> usize {
         self.allowance.watches.load(Ordering::Relaxed)
     }
 
     /// The number of the keyspace's connections on this store, tracked only while it has a connection limit.
     #[must_use]
+    #[doc(hidden)]
     pub fn connection_count(&self) -> usize {
         self.allowance.connections.load(Ordering::Relaxed)
     }
