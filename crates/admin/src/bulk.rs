@@ -125,8 +125,9 @@ impl AdminService {
     async fn wait_until_known(&self, mut groups: Vec<GroupId>) {
         let known = async {
             loop {
-                groups
-                    .retain(|group| !self.directory.knows(*group) && self.node.dormant_at(*group).is_none());
+                groups.retain(|group| {
+                    !self.store.directory.knows(*group) && self.store.node.dormant_at(*group).is_none()
+                });
                 if groups.is_empty() {
                     return;
                 }
@@ -143,7 +144,7 @@ impl AdminService {
         check_count(request.names.len())?;
         self.catch_up().await;
         let grace_ms = Self::grace(request.grace_ms)?;
-        let at_ms = self.node.time_not_passed_ms(&self.registry());
+        let at_ms = self.store.node.time_not_passed_ms(&self.registry());
         let retirement =
             (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
         let deleted = stream::iter(request.names).map(|name| self.retire_one(name, retirement));
@@ -206,7 +207,7 @@ impl AdminService {
         let pages = ids.chunks(PAGE).map(<[u64]>::to_vec).collect::<Vec<_>>().into_iter();
         let pages = pages.map(move |page| {
             let records = page.iter().filter_map(|id| registry.groups.get(id));
-            let alive = pontoon_cluster::observed(&service.node).alive;
+            let alive = pontoon_cluster::observed(&service.store.node).alive;
             let describe = |record: &GroupRecord| api::KeyspaceDescription {
                 keyspace: Some(service.keyspace_among(record, &alive, &remote)),
                 limits: record.limits,

@@ -1,28 +1,14 @@
 //! `pontoon.v1.Connections`: sheds a store's client connections.
 
 use pontoon_gateway::Relay;
-use pontoon_gateway::internal::{ClientConnections, ShedAmount};
+use pontoon_gateway::internal::ShedAmount;
 use pontoon_proto::v1::connections_client::ConnectionsClient;
-use pontoon_proto::v1::connections_server::{Connections, ConnectionsServer};
+use pontoon_proto::v1::connections_server::Connections;
 use pontoon_proto::v1::{ShedConnectionsRequest, ShedConnectionsResponse};
 use pontoon_tls::ConnectionInfo;
-use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
 use crate::AdminService;
-
-/// Adds the service to a store's `routes`. It is not among [`routes`](crate::routes), because the store's listeners are built from
-/// those.
-#[doc(hidden)]
-#[must_use]
-pub fn with_connections(routes: Routes, admin: AdminService, connections: ClientConnections) -> Routes {
-    routes.add_service(ConnectionsServer::new(ConnectionsService { admin, connections }))
-}
-
-struct ConnectionsService {
-    admin: AdminService,
-    connections: ClientConnections,
-}
 
 fn amount(request: &ShedConnectionsRequest) -> Result<ShedAmount, Status> {
     match (request.count, request.percent) {
@@ -33,27 +19,26 @@ fn amount(request: &ShedConnectionsRequest) -> Result<ShedAmount, Status> {
 }
 
 #[tonic::async_trait]
-impl Connections for ConnectionsService {
+impl Connections for AdminService {
     async fn shed_connections(
         &self,
         mut request: Request<ShedConnectionsRequest>,
     ) -> Result<Response<ShedConnectionsResponse>, Status> {
-        let Self { admin, connections } = self;
-        let (amount, store) = (amount(request.get_ref())?, admin.resolve_store(&request.get_ref().store)?);
-        if store.id() == admin.node.store() {
+        let (amount, store) = (amount(request.get_ref())?, self.resolve_store(&request.get_ref().store)?);
+        if store.id() == self.store.node.store() {
             let caller = request.extensions().get::<ConnectionInfo>().and_then(|info| info.remote);
-            let shed = connections.shed(amount, caller);
+            let shed = self.connections.shed(amount, caller);
             return Ok(Response::new(ShedConnectionsResponse { name: store.name, ..shed }));
         }
         let name = &store.name;
-        if Relay::hops(&request) > 0 || !admin.node.transport().is_linked(store.id()) {
+        if Relay::hops(&request) > 0 || !self.store.node.transport().is_linked(store.id()) {
             return Err(Status::unavailable(format!(
                 "this store does not reach store {name}; give its address with --endpoints, or see `pontoon status`"
             )));
         }
         request.get_mut().store = format!("{:016x}", store.store);
-        admin.relay.pass_on(&mut request);
-        let shed = ConnectionsClient::new(admin.channel_to(store.store)?).shed_connections(request).await;
+        self.relay.pass_on(&mut request);
+        let shed = ConnectionsClient::new(self.channel_to(store.store)?).shed_connections(request).await;
         shed.map_err(|status| match status.code() {
             Code::Unimplemented => Status::failed_precondition(format!(
                 "store {name} runs a release that cannot shed connections; upgrade it first"

@@ -88,7 +88,12 @@ impl AdminService {
 
     fn put_command(&self, group: u64, records: Vec<CertificateRecord>, from_backup: bool) -> PutCertificates {
         // The registry drops the certificates and revocations that have expired by this time.
-        PutCertificates { group, records, from_backup, at_ms: self.node.time_reached_ms(&self.registry()) }
+        PutCertificates {
+            group,
+            records,
+            from_backup,
+            at_ms: self.store.node.time_reached_ms(&self.registry()),
+        }
     }
 }
 

@@ -98,7 +98,7 @@ impl AdminService {
             let shards = Tenants(&registry).shards(record).into_iter().map(|it| (it.group, it.name.clone()));
             return Ok(Erasure { shards: shards.collect(), ..erasure });
         }
-        let identified = match self.engine.works().details::<CurrentHistory>() {
+        let identified = match self.store.works().details::<CurrentHistory>() {
             Some(history) => history
                 .identify(&request.name, id)
                 .await
@@ -145,7 +145,7 @@ impl AdminService {
         );
         places.sort_by_key(|place| place.kind);
         Ok(ErasureReceipt {
-            cluster: self.header.cluster,
+            cluster: self.store.header.cluster,
             name: erasure.name.clone(),
             id,
             is_log: erasure.is_log,
@@ -171,7 +171,7 @@ impl Erasures for AdminService {
     async fn erase(&self, request: Request<api::EraseRequest>) -> Result<Response<ErasureReceipt>, Status> {
         let request = request.into_inner();
         self.require_current_registry().await?;
-        let finalized = self.node.require(&self.registry(), ClusterVersion::V0_5);
+        let finalized = self.store.node.require(&self.registry(), ClusterVersion::V0_5);
         finalized.map_err(|lacking| Status::failed_precondition(lacking.to_string()))?;
         let (has_backup, now_ms) = (self.has_backup().await?, self.time_ms());
         let waiting = place(
@@ -186,7 +186,7 @@ impl Erasures for AdminService {
             backup: has_backup.then_some(waiting).into_iter().collect(),
             ..self.identify(&request, has_backup).await?
         };
-        let reply = registry_result(change_control(&self.node, &ControlCommand::erase(erasure)).await)?;
+        let reply = registry_result(change_control(&self.store.node, &ControlCommand::erase(erasure)).await)?;
         if !reply.is_done() {
             return Err(Status::failed_precondition(reply.error));
         }

@@ -11,12 +11,12 @@ impl AdminService {
         &self,
         request: &api::SetFlowControlRequest,
     ) -> Result<api::SetFlowControlResponse, Status> {
-        let view = self.node.flow();
+        let view = self.store.node.flow();
         let (mode, limits) = changed(request, view.mode, view.limits).map_err(Status::invalid_argument)?;
         let before = self.flow();
-        self.node.set_flow_limits(limits);
+        self.store.node.set_flow_limits(limits);
         if mode != view.mode {
-            self.node.set_flow_mode(mode);
+            self.store.node.set_flow_mode(mode);
         }
         tracing::info!(mode = mode.name(), ?limits, "flow control");
         Ok(api::SetFlowControlResponse { before: Some(before), now: Some(self.flow()) })

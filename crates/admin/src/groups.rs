@@ -136,7 +136,7 @@ impl AdminService {
 
     /// Opens the group's local replica if it is dormant (on disk but not loaded).
     pub(super) async fn awake(&self, group: GroupId) {
-        pontoon_cluster::dormant::awake(&self.node, &self.directory, group).await;
+        pontoon_cluster::dormant::awake(&self.store.node, &self.store.directory, group).await;
     }
 
     /// Waits until a group can serve requests. With a local replica, that means a read barrier succeeds.
@@ -147,13 +147,15 @@ impl AdminService {
             loop {
                 // Check that the name resolves to this group, and not to an older group of that name that is
                 // still shutting down.
-                let named = self.directory.is_named(name, group);
-                let remote = self.node.leadership(group).is_none();
+                let named = self.store.directory.is_named(name, group);
+                let remote = self.store.node.leadership(group).is_none();
                 let has_quorum = || {
-                    let alive = pontoon_cluster::observed(&self.node).alive;
+                    let alive = pontoon_cluster::observed(&self.store.node).alive;
                     self.registry().groups.get(&group.0).is_some_and(|record| record.has_quorum(&alive))
                 };
-                if named && if remote { has_quorum() } else { self.node.read_barrier(group).await.is_ok() } {
+                if named
+                    && if remote { has_quorum() } else { self.store.node.read_barrier(group).await.is_ok() }
+                {
                     return;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;

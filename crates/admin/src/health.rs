@@ -5,29 +5,28 @@ mod merge;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_archive::internal::CurrentHistory;
-use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
 use pontoon_cluster::internal::{HistoryCheck, KeyRefused, Restorable, Starts, WorkKind, silent_keyspaces};
 use pontoon_cluster::{dormant, maintenance, now_ms, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::internal::recent_costs;
-use pontoon_gateway::recent::{RecentStats, millis};
-use pontoon_gateway::{AuditLog, Caller, Tls, files};
-use pontoon_kv::{DiskUsage, Keyspace, Limits};
+use pontoon_gateway::recent::millis;
+use pontoon_gateway::{Caller, Tls, files};
+use pontoon_kv::{DiskUsage, Keyspace};
 use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{
     ClusterVersion, GroupRecord, OperatorRole, Permit, Registry, StoreRecord, StoreState,
 };
-use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::ConnectionLimit;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tonic::{Extensions, Status};
 
 use self::merge::merged;
@@ -51,70 +50,23 @@ const SHARD_PROBLEMS_MAX: usize = 100;
 /// client's user time to look up why.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
-/// The most keyspaces that a store saves concurrently: each stream holds a snapshot of the key-value engine. Further calls wait.
-const SAVES_MAX: usize = 4;
-
 /// The parts of a store that only the `Health` RPC needs, to build the store's health report.
 #[derive(Debug)]
 pub struct HealthFacts {
-    started: Instant,
-    pub(crate) data_dir: PathBuf,
-    tls: Tls,
-    pub(crate) limits: Limits,
-    pub(crate) lately: Arc<RecentStats>,
-    pub(crate) audit_log: Option<Arc<AuditLog>>,
-    settings: Vec<api::StoreSetting>,
-    pub(crate) starts: Starts,
-    metrics: Option<MetricsPage>,
-    recent_log: fn() -> String,
-    restorable: Restorable,
-    /// Permits for the keyspaces that are being saved. They are here because [`AdminService`] can get no further field.
-    pub(crate) saves: Arc<Semaphore>,
-}
-
-impl HealthFacts {
-    /// Creates the health report's inputs, and records the current time as the store's start time.
-    pub fn new(data_dir: PathBuf, limits: Limits, tls: Tls, lately: Arc<RecentStats>) -> Self {
-        Self {
-            started: Instant::now(),
-            data_dir,
-            tls,
-            limits,
-            lately,
-            audit_log: None,
-            settings: Vec::new(),
-            starts: Starts::default(),
-            metrics: None,
-            recent_log: String::new,
-            restorable: Restorable::default(),
-            saves: Arc::new(Semaphore::new(SAVES_MAX)),
-        }
-    }
-
-    /// Adds the store's settings to its reports, and the sources of the metrics and the log output for debug bundles.
-    #[must_use]
-    pub fn describing(
-        self,
-        settings: Vec<api::StoreSetting>,
-        metrics: MetricsPage,
-        recent_log: fn() -> String,
-    ) -> Self {
-        Self { settings, metrics: Some(metrics), recent_log, ..self }
-    }
-
-    /// Adds the audit log, which also stores the timeline.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_audit_log(self, audit_log: Arc<AuditLog>) -> Self {
-        Self { audit_log: Some(audit_log), ..self }
-    }
-
-    /// Adds the store's recent starts to its reports.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_starts(self, starts: Starts) -> Self {
-        Self { starts, ..self }
-    }
+    /// The time at which the store started.
+    pub started: Instant,
+    /// The certificates of the listeners.
+    pub tls: Tls,
+    /// The store's settings, as its reports list them.
+    pub settings: Vec<api::StoreSetting>,
+    /// The store's recent starts.
+    pub starts: Starts,
+    /// The readiness probe, and the metrics for debug bundles.
+    pub metrics: MetricsPage,
+    /// Returns the latest log output, for debug bundles.
+    pub recent_log: fn() -> String,
+    /// The state from which the restorable time is derived.
+    pub restorable: Restorable,
 }
 
 /// Diagnoses the group that the request named as `pontoon explain` does, for clients that cannot link that code.
@@ -138,7 +90,7 @@ impl AdminService {
         caller: &Extensions,
         request: &api::HealthRequest,
     ) -> Result<api::HealthResponse, Status> {
-        let (cluster, store) = (self.header.cluster, self.header.store.0);
+        let (cluster, store) = (self.store.header.cluster, self.store.header.store.0);
         let is_owner = Caller::is_owner(caller);
         if is_owner && request.group.is_empty() {
             return Err(owners::whole_cluster());
@@ -198,8 +150,9 @@ impl AdminService {
         named: Option<GroupId>,
         request: &api::HealthRequest,
     ) -> api::HealthResponse {
-        let (cluster, store, registry) = (self.header.cluster, self.header.store.0, self.registry());
-        let alive = pontoon_cluster::observed(&self.node).alive;
+        let (cluster, store, registry) =
+            (self.store.header.cluster, self.store.header.store.0, self.registry());
+        let alive = pontoon_cluster::observed(&self.store.node).alive;
         let counts = |other: &&StoreRecord| match other.state() {
             StoreState::Member | StoreState::Leaving => other.store != store,
             StoreState::Kicked => other.store != store && alive.contains(&other.store),
@@ -260,7 +213,7 @@ impl AdminService {
     /// Lets the continuous backup notice that the bucket was emptied. A bucket that does not respond has not lost anything.
     async fn check_history(&self) {
         let (reply, checked) = oneshot::channel();
-        if self.engine.works().details().is_some_and(|HistoryCheck(checks)| checks.try_send(reply).is_ok()) {
+        if self.store.works().details().is_some_and(|HistoryCheck(checks)| checks.try_send(reply).is_ok()) {
             let _ = tokio::time::timeout(REPORT_TIMEOUT, checked).await;
         }
     }
@@ -294,27 +247,24 @@ impl AdminService {
 
     /// Builds this store's health report.
     async fn own_health(&self, named: Option<GroupId>, request: &api::HealthRequest) -> api::StoreHealth {
-        let (node, registry) = (&self.node, self.registry());
+        let (node, registry) = (&self.store.node, self.registry());
         let backup = api::StoreHealth {
-            store: self.header.store.0,
-            name: self.header.name.clone(),
+            store: self.store.header.store.0,
+            name: self.store.header.name.clone(),
             up_ms: millis(self.health.started.elapsed()),
             leaders: node.groups_led() as u64,
             backups: self.backups(WorkKind::Archive),
-            upload_mark: self.engine.works().details(),
-            backup_coverage: self.engine.works().details(),
-            fence_report: self.engine.works().details().map(|it| self.engine.fence_gate().complete(it)),
+            upload_mark: self.store.works().details(),
+            backup_coverage: self.store.works().details(),
+            fence_report: self.store.works().details().map(|it| self.store.engine.fence_gate().complete(it)),
             ..Default::default()
         };
         if request.backups_only {
             return backup;
         }
-        let unready = match self.health.metrics.as_ref().filter(|_| request.readiness) {
-            Some(pages) => tokio::time::timeout(READINESS_TIMEOUT, pages.is_ready()).await != Ok(true),
-            None => false,
-        };
-        let base =
-            maintenance::report(node, &self.engine, &registry, &self.health.data_dir.join("log")).await;
+        let unready = request.readiness
+            && tokio::time::timeout(READINESS_TIMEOUT, self.health.metrics.is_ready()).await != Ok(true);
+        let base = maintenance::report(node, &self.store.engine, &registry, &self.data_dir.join("log")).await;
         let groups = node.groups();
         let mut without_leader = dormant::without_quorum(node, &registry);
         without_leader.extend(groups.iter().filter(|group| node.lacks_leader(**group)));
@@ -326,7 +276,7 @@ impl AdminService {
         let (unwell, unwell_total) = self.unwell(&registry);
         let history = restart::history();
         let name_of = |group: GroupId| registry.group(group).map_or_else(String::new, |g| g.name.clone());
-        let lately = &self.health.lately;
+        let lately = &self.lately;
         let busiest = lately.busiest(BUSIEST_MAX).into_iter().map(|(group, entries, window)| {
             api::GroupRate { group: name_of(group), group_id: group.0, entries, window_ms: millis(window) }
         });
@@ -338,16 +288,16 @@ impl AdminService {
         let debug = if request.debug { Some(self.debug(&registry).await) } else { None };
         let is_live =
             |it: &Arc<Keyspace>| registry.group(it.group()).is_some_and(|record| record.retired.is_none());
-        let fenced = self.engine.keyspaces().into_iter().filter(|it| it.fence().is_some() && is_live(it));
-        let (unwritten_audit_records, audit_log_error) =
-            self.health.audit_log.as_ref().map(|it| it.unwritten()).unwrap_or_default();
+        let fenced =
+            self.store.engine.keyspaces().into_iter().filter(|it| it.fence().is_some() && is_live(it));
+        let (unwritten_audit_records, audit_log_error) = self.audit_log.unwritten();
         let (moved, fenced): (Vec<_>, Vec<_>) = fenced.partition(|it| it.move_state().finished);
         api::StoreHealth {
             name: backup.name,
             version: pontoon_cluster::BuildInfo::current().to_semver(),
             up_ms: backup.up_ms,
             clock_ms: now_ms(),
-            volumes: volumes(&self.health.data_dir),
+            volumes: volumes(&self.data_dir),
             size: Some(self.size()),
             damage: Some(self.damage()),
             certificates: certificates(&self.health.tls),
@@ -368,7 +318,7 @@ impl AdminService {
             backup_coverage: backup.backup_coverage,
             fence_report: backup.fence_report,
             standby: self.backups(WorkKind::Standby).pop(),
-            promotion: self.engine.works().details(),
+            promotion: self.store.works().details(),
             fenced_replicas: fenced.len() as u64,
             moved_replicas: moved.len() as u64,
             exposed: self.exposure.warning().unwrap_or_default(),
@@ -380,7 +330,7 @@ impl AdminService {
             traffic: lately.traffic(&registry, named),
             clients: lately.clients(&registry, named),
             cpu: lately.cpu(),
-            costs: Some(recent_costs(&self.engine, &self.directory, &registry, named)),
+            costs: Some(recent_costs(&self.store.engine, &self.store.directory, &registry, named)),
             symptoms: Some(api::Symptoms { unwritten_audit_records, audit_log_error, ..lately.symptoms() }),
             round_trips_us: round_trips
                 .into_iter()
@@ -397,7 +347,7 @@ impl AdminService {
     async fn debug(&self, registry: &Registry) -> api::StoreDebug {
         let position = |group: GroupId| {
             let ((term, leader), (commit, applied)) =
-                (self.node.leadership(group)?, self.node.progress(group)?);
+                (self.store.node.leadership(group)?, self.store.node.progress(group)?);
             let name = registry.group(group).map(|record| record.name.clone()).unwrap_or_default();
             let leader = leader.map(|store| store.0);
             Some(api::ReplicaPosition {
@@ -409,25 +359,22 @@ impl AdminService {
                 applied: applied.0,
             })
         };
-        let mut groups = self.node.groups();
+        let mut groups = self.store.node.groups();
         groups.sort_unstable();
-        let metrics = match &self.health.metrics {
-            Some(page) => page.text().await,
-            None => String::new(),
-        };
+        let metrics = self.health.metrics.text().await;
         let replicas = groups.into_iter().filter_map(position).take(DEBUG_REPLICAS_MAX).collect();
         api::StoreDebug { metrics, log: (self.health.recent_log)(), replicas }
     }
 
     /// Returns the progress of the jobs of one kind that write or follow a continuous backup.
     fn backups(&self, kind: WorkKind) -> Vec<api::FollowingBackup> {
-        let works = self.engine.works().list().into_iter().filter(|(work, _)| kind.matches(&work.kind));
-        let history = self.engine.works().details::<CurrentHistory>().filter(|_| kind == WorkKind::Archive);
+        let works = self.store.works().list().into_iter().filter(|(work, _)| kind.matches(&work.kind));
+        let history = self.store.works().details::<CurrentHistory>().filter(|_| kind == WorkKind::Archive);
         let reported = works.map(|(work, _)| api::FollowingBackup {
             place: work.place,
             behind_ms: millis(work.behind),
             trouble: work.trouble,
-            key_refused: kind == WorkKind::Archive && self.engine.works().details::<KeyRefused>().is_some(),
+            key_refused: kind == WorkKind::Archive && self.store.works().details::<KeyRefused>().is_some(),
             url: history.as_ref().map(CurrentHistory::root_url).unwrap_or_default(),
             key: history.as_ref().and_then(CurrentHistory::key_id).unwrap_or_default(),
         });
@@ -435,24 +382,29 @@ impl AdminService {
     }
 
     fn size(&self) -> api::StateSize {
-        let DiskUsage { logical_bytes, physical_bytes, reclaimable_bytes, .. } = self.engine.disk_usage();
+        let DiskUsage { logical_bytes, physical_bytes, reclaimable_bytes, .. } =
+            self.store.engine.disk_usage();
         api::StateSize { logical_bytes, physical_bytes, reclaimable_bytes }
     }
 
     fn damage(&self) -> api::DamageHealth {
-        let damage = self.engine.damage();
+        let damage = self.store.engine.damage();
         let scrub = damage.last_scrub().map(|pass| api::ScrubPass {
             ended_ms_ago: millis(pass.ended.elapsed()),
             took_ms: millis(pass.took),
             bytes: pass.bytes,
         });
-        let files =
-            self.node.log_damage().into_iter().map(|damage| format!("{}: {}", damage.file, damage.what));
+        let files = self
+            .store
+            .node
+            .log_damage()
+            .into_iter()
+            .map(|damage| format!("{}: {}", damage.file, damage.what));
         // The replicas report the damage of their states. The engine's list of states, for example, belongs to none.
         let of_engine =
             (damage.remains() && damage.states().is_empty()).then(|| "kv: it has damaged pages".to_owned());
         api::DamageHealth {
-            found: damage.found() + self.node.log_damage_found(),
+            found: damage.found() + self.store.node.log_damage_found(),
             files: files.chain(of_engine).collect(),
             scrub,
         }
@@ -474,29 +426,22 @@ impl AdminService {
         };
         let mut usages: Vec<_> = self.files.places().into_iter().map(places).collect();
         usages.extend(files::open().map(|open| usage("open files", open, self.files.limit)));
-        usages.extend(self.health.lately.stream_pools().map(|(what, used, max)| usage(what, used, max)));
-        usages.extend(self.node.request_usages().map(|(what, (used, max))| usage(what, used, max)));
+        usages.extend(self.lately.stream_pools().map(|(what, used, max)| usage(what, used, max)));
+        usages.extend(self.store.node.request_usages().map(|(what, (used, max))| usage(what, used, max)));
         usages
     }
 
     /// Returns the health reports of the first unhealthy local replicas in group id order, and the total
     /// number of unhealthy ones.
     fn unwell(&self, registry: &Registry) -> (Vec<api::ReplicaHealth>, u64) {
-        let mut unwell: BTreeSet<_> = self.node.stopped_replicas().borrow().clone();
-        unwell.extend(self.node.lost_states());
-        unwell.extend(self.engine.damage().states().into_keys());
-        unwell.extend(self.node.diverged_groups().into_keys());
-        for keyspace in self.engine.keyspaces() {
-            let is_restoring =
-                keyspace.unfinished_restore().is_some() && !registry.is_standby_copy(keyspace.group().0);
-            let is_nearly_full =
-                is_nearly_full(keyspace.size_bytes(), keyspace.quota_bytes(&self.health.limits));
-            if is_nearly_full || !keyspace.alarms().is_empty() || is_restoring {
-                unwell.insert(keyspace.group());
-            }
-        }
+        let mut unwell: BTreeSet<_> = self.store.node.stopped_replicas().borrow().clone();
+        unwell.extend(self.store.node.lost_states());
+        unwell.extend(self.store.engine.damage().states().into_keys());
+        unwell.extend(self.store.node.diverged_groups().into_keys());
+        let keyspaces = self.store.engine.keyspaces();
+        unwell.extend(keyspaces.iter().filter(|it| self.keyspace_state(it).is_unwell()).map(|it| it.group()));
         unwell.extend(
-            self.directory.logs().iter().filter(|log| self.is_log_unwell(log)).map(|log| log.group()),
+            self.store.directory.logs().iter().filter(|log| self.is_log_unwell(log)).map(|log| log.group()),
         );
         // Ignore deleted groups, including soft-deleted ones.
         unwell.retain(|group| registry.group(*group).is_some_and(|group| group.retired.is_none()));
@@ -508,7 +453,7 @@ impl AdminService {
     /// Returns the health data of a local replica that is available without querying the shard (the worker
     /// that runs its Raft state machine).
     fn replica(&self, group: GroupId) -> api::ReplicaHealth {
-        let node = &self.node;
+        let node = &self.store.node;
         let (term, leader) = node.leadership(group).unwrap_or_default();
         let (commit, applied) = node.progress(group).unwrap_or_default();
         let stopped = node.stopped_replicas().borrow().contains(&group);
@@ -520,7 +465,7 @@ impl AdminService {
             false => node.diverged_groups().remove(&group).unwrap_or_default(),
         };
         let mut replica = api::ReplicaHealth {
-            store: self.header.store.0,
+            store: self.store.header.store.0,
             group_id: group.0,
             status: if stopped { api::MemberStatus::Failed } else { api::MemberStatus::ClusterMember }.into(),
             term,
@@ -530,37 +475,16 @@ impl AdminService {
             waits_for_room: node.is_throttled(group),
             failure,
             without_state: node.lost_states().contains(&group),
-            damage: self.engine.damage().state(group).map(|state| state.what).unwrap_or_default(),
-            repair_lacks_bytes: self.engine.damage().lacking_bytes(group),
+            damage: self.store.engine.damage().state(group).map(|state| state.what).unwrap_or_default(),
+            repair_lacks_bytes: self.store.engine.damage().lacking_bytes(group),
             ..Default::default()
         };
-        if let Some(keyspace) = self.directory.keyspace(group) {
-            self.describe_keyspace_of(&keyspace, &mut replica);
-        } else if let Some(log) = self.directory.log(group) {
+        if let Some(keyspace) = self.store.directory.keyspace(group) {
+            self.keyspace_state(&keyspace).describe(&mut replica);
+        } else if let Some(log) = self.store.directory.log(group) {
             self.describe_log_of(&log, &mut replica);
         }
         replica
-    }
-
-    fn describe_keyspace_of(&self, keyspace: &Keyspace, replica: &mut api::ReplicaHealth) {
-        replica.size_bytes = keyspace.size_bytes();
-        replica.quota_bytes = keyspace.quota_bytes(&self.health.limits);
-        let alarms = keyspace.alarms();
-        let names = [AlarmType::Nospace, AlarmType::Corrupt].into_iter();
-        let raised = names.filter(|alarm| alarms.iter().any(|raised| raised.alarm() == *alarm));
-        replica.alarms = raised.map(|alarm| alarm.as_str_name().to_owned()).collect();
-        replica.alarms.extend(keyspace.fence().map(|_| FENCED_ALARM.to_owned()));
-        replica.alarms.extend(keyspace.move_state().finished.then(|| MOVED_ALARM.to_owned()));
-        // Stores raise the corruption alarm without a member id, so an alarm with one came from a client.
-        let corrupt = || alarms.iter().filter(|raised| raised.alarm() == AlarmType::Corrupt);
-        replica.corrupt_by_client =
-            corrupt().next().is_some() && corrupt().all(|raised| raised.member_id != 0);
-        replica.alarm_of_quota = keyspace.is_over_quota();
-        // A keyspace rejects its clients from the announcement of a load on.
-        let (registry, id) = (self.registry(), keyspace.group().0);
-        let announced = (registry.restore_source(id).is_some() && keyspace.is_blank())
-            .then(|| api::UnfinishedRestore { follows: registry.is_standby_copy(id), ..Default::default() });
-        replica.restore = keyspace.unfinished_restore().or(announced);
     }
 
     /// Like `replica`, plus the Raft status that must be queried from the replica's shard (the worker that
@@ -569,7 +493,7 @@ impl AdminService {
         self.awake(group).await;
         let mut replica = self.replica(group);
         // A replica whose state is too damaged to open has no Raft status.
-        let Some(status) = self.node.group_status(group).await else {
+        let Some(status) = self.store.node.group_status(group).await else {
             return Some(replica).filter(|replica| !replica.damage.is_empty());
         };
         let core = &status.core;
@@ -588,11 +512,11 @@ impl AdminService {
         replica.followers = core.followers.iter().map(follower).collect();
         if replica.leader == Some(replica.store) {
             let registry = self.registry();
-            let reason = |record| pontoon_node::internal::why_it_leads(&self.node, &registry, record);
+            let reason = |record| pontoon_node::internal::why_it_leads(&self.store.node, &registry, record);
             replica.leader_reason = registry.group(group).map(reason).unwrap_or_default();
             let is_backed_up = !self.backups(WorkKind::Archive).is_empty();
             replica.backup_revision =
-                self.directory.keyspace(group).filter(|_| is_backed_up).map(|it| it.backed_up());
+                self.store.directory.keyspace(group).filter(|_| is_backed_up).map(|it| it.backed_up());
         }
         Some(replica)
     }

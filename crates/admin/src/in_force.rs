@@ -244,7 +244,7 @@ impl AdminService {
             && self.registry().access().is_unreported(&removal) == outcome.is_ok()
         {
             let command = AccessCommand::set_reported(removal, outcome.is_ok());
-            let _ = timeout(RECORD_TIMEOUT, change_access(&self.node, &command)).await;
+            let _ = timeout(RECORD_TIMEOUT, change_access(&self.store.node, &command)).await;
         }
         outcome.map_err(|pending| {
             pending_error(format!(
@@ -285,7 +285,7 @@ impl AdminService {
     async fn await_groups(&self, mut groups: Vec<u64>, revision: u64) -> Result<(), String> {
         groups.sort_unstable();
         groups.dedup();
-        let mut changes = self.registry.clone();
+        let mut changes = self.store.registry.clone();
         let mut deadline = Instant::now() + patience().unwrap_or(WAIT_MAX);
         loop {
             let (registry, count) = (Arc::clone(&changes.borrow_and_update()), groups.len());
@@ -307,21 +307,21 @@ impl AdminService {
 
     /// Returns whether a store responds and can apply entries.
     fn keeps_up(&self, store: u64) -> bool {
-        let health = store_health(&self.node, StoreId(store));
+        let health = store_health(&self.store.node, StoreId(store));
         health.is_responsive()
             && !health.has_hanging_disk()
-            && self.node.transport().is_linked(StoreId(store))
+            && self.store.node.transport().is_linked(StoreId(store))
     }
 
     /// Gives the responsive stores a moment to confirm `revision`. That covers what no group's log orders, such as TLS handshakes
     /// and serializable reads.
     async fn await_responsive_stores(&self, revision: u64, began: Instant) {
-        let mut changes = self.registry.clone();
+        let mut changes = self.store.registry.clone();
         while began.elapsed() < LAGGING_WAIT_MAX && patience() != Some(Duration::ZERO) {
             let registry = Arc::clone(&changes.borrow_and_update());
             let lags = |store: &u64| {
                 registry.access().confirmed_by(*store) < Some(revision)
-                    && (*store == self.header.store.0 || self.keeps_up(*store))
+                    && (*store == self.store.header.store.0 || self.keeps_up(*store))
             };
             if !registry.stores.keys().any(lags)
                 || matches!(timeout(POLL_INTERVAL, in_order(changes.changed())).await, Ok(Err(_)))

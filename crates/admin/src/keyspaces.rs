@@ -16,7 +16,7 @@ use super::bulk::Answers;
 use super::groups::noun;
 
 pub(crate) mod definition;
-mod save;
+pub(crate) mod save;
 
 /// The default grace period of a deleted keyspace, which gives its users a day to notice a mistake.
 const GRACE: Duration = Duration::from_secs(24 * 3600);
@@ -84,7 +84,7 @@ impl AdminService {
         let grace_ms = Self::grace(grace_ms)?;
         let id = self.id_or_named(kind, &name, id)?;
         self.check_kind(kind, &name, id)?;
-        let at_ms = self.node.time_not_passed_ms(&self.registry());
+        let at_ms = self.store.node.time_not_passed_ms(&self.registry());
         let retirement =
             (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
         let (reply, shards) = self.delete_tenant(&name, id, retirement, with_shards).await?;

@@ -37,22 +37,26 @@ impl AdminService {
     /// Transfers this store's leadership, and returns the new leader and term. Fails if `to` declines, or without `to`, once
     /// each other voter has declined.
     async fn transfer_from_here(&self, group: GroupId, to: Option<StoreId>) -> Result<(u64, u64), Status> {
-        let own = self.node.store();
+        let own = self.store.node.store();
         let moved = || self.wait_for_leader(group, |leader, _| to.map_or(leader != own, |to| leader == to));
         if to == Some(own) {
             return moved().await;
         }
-        let voters =
-            self.node.group_status(group).await.map_or(0, |status| status.core.configuration.voters.len());
+        let voters = self
+            .store
+            .node
+            .group_status(group)
+            .await
+            .map_or(0, |status| status.core.configuration.voters.len());
         let attempts = if to.is_some() { 1 } else { voters.saturating_sub(1).max(1) };
         for _ in 0..attempts {
-            let mut begun = self.node.begin_transfer(group, to).await;
+            let mut begun = self.store.node.begin_transfer(group, to).await;
             if begun.is_err() {
                 // The leader of a quiesced group (an idle one that sends no heartbeats) does not know which
                 // followers are up again. The failed transfer has woken it, so retry once it has had time to find
                 // out.
                 tokio::time::sleep(self.election_timer(group).await / 2).await;
-                begun = self.node.begin_transfer(group, to).await;
+                begun = self.store.node.begin_transfer(group, to).await;
             }
             let declined = begun.map_err(|error| Status::failed_precondition(error.to_string()))?;
             tokio::select! {
@@ -73,12 +77,12 @@ impl AdminService {
         request: Request<api::TakeLeadershipRequest>,
     ) -> Result<Response<api::TakeLeadershipResponse>, Status> {
         let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
-        let own = self.node.store();
+        let own = self.store.node.store();
         if let Some(record) = self.registry().group(group).filter(|record| self.is_remote(record)) {
             return Err(Status::failed_precondition(format!(
                 "{0} has no replica of {1:?}, so it cannot lead it; choose one of its stores with `pontoon \
                  transfer-leadership {1} STORE`, or first run `pontoon keyspace move {1} --to {0}`",
-                self.header.name, record.name
+                self.store.header.name, record.name
             )));
         }
         let begun = Instant::now();
@@ -86,9 +90,9 @@ impl AdminService {
             if let Some(led) = self.handed_over(group, &request).await {
                 return Ok(Response::new(led));
             }
-            let before = self.node.leadership(group);
+            let before = self.store.node.leadership(group);
             if before.and_then(|(_, leader)| leader) != Some(own) {
-                self.node
+                self.store.node
                     .try_take_leadership(group)
                     .await
                     .map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -113,7 +117,7 @@ impl AdminService {
         group: GroupId,
         request: &Request<api::TakeLeadershipRequest>,
     ) -> Option<api::TakeLeadershipResponse> {
-        let own = self.node.store();
+        let own = self.store.node.store();
         let transfer = api::TransferLeadershipRequest {
             group: request.get_ref().group.clone(),
             store: format!("{:016x}", own.0),
@@ -132,7 +136,7 @@ impl AdminService {
 
     /// Returns the group's election timeout, capped so that waits based on it end before the caller times out.
     async fn election_timer(&self, group: GroupId) -> Duration {
-        let status = self.node.group_status(group).await;
+        let status = self.store.node.group_status(group).await;
         let timer = Duration::from_millis(status.map_or(1000, |status| status.core.election_timer_ms));
         timer.min(LEADER_TIMEOUT / 4)
     }
@@ -143,7 +147,7 @@ impl AdminService {
         group: GroupId,
         fits: impl Fn(StoreId, u64) -> bool,
     ) -> Result<(u64, u64), Status> {
-        let moved = tokio::time::timeout(LEADER_TIMEOUT, self.node.confirmed_leader(group, fits)).await;
+        let moved = tokio::time::timeout(LEADER_TIMEOUT, self.store.node.confirmed_leader(group, fits)).await;
         moved.map(|(leader, term)| (leader.0, term)).map_err(|_| not_moved())
     }
 
@@ -156,13 +160,14 @@ impl AdminService {
         if let Some(mut leader) = self.forward_to_leader(group, &mut request).await? {
             return leader.change_election_timer(request).await;
         }
-        let in_force = || async { Some(self.node.group_status(group).await?.core.election_timer_ms) };
-        if !matches!(tokio::time::timeout_at(deadline, self.node.read_barrier(group)).await, Ok(Ok(_))) {
+        let in_force = || async { Some(self.store.node.group_status(group).await?.core.election_timer_ms) };
+        if !matches!(tokio::time::timeout_at(deadline, self.store.node.read_barrier(group)).await, Ok(Ok(_)))
+        {
             return Err(Status::unavailable("the group has no leader with a quorum; try again"));
         }
         let before_ms = in_force().await.ok_or_else(|| Status::unavailable("the store is stopping"))?;
         if before_ms != millis {
-            self.node
+            self.store.node
                 .try_change_election_timer(group, millis)
                 .await
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;

@@ -1,20 +1,25 @@
 //! The admin API, `pontoon.v1.Admin`, through which operators inspect and control a store. Each topic has its own file. The
-//! server passes the store's components to [`AdminService`].
+//! assembly passes the store's components to [`AdminService`].
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_cluster::{KeyspaceDirectory, NodeConsensus, UsageError, change_registry, is_id, observed};
+use futures_util::future::BoxFuture;
+use pontoon_cluster::StoreHandle;
+use pontoon_cluster::{UsageError, change_registry, is_id, observed};
 use pontoon_gateway::files::Files;
-use pontoon_gateway::{Caller, Exposure, Relay, StoreDialer};
+use pontoon_gateway::internal::ClientConnections;
+use pontoon_gateway::recent::RecentStats;
+use pontoon_gateway::{AuditLog, Caller, Exposure, Relay, RequestTimes, StoreDialer};
+use pontoon_kv::Keyspace as KvKeyspace;
 use pontoon_kv::outcome;
-use pontoon_kv::{Engine, EtcdServices, Keyspace as KvKeyspace};
 use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{
     GroupKind, GroupRecord, META_GROUP, Registry, StoreRecord, StoreState, meta_command,
 };
-use pontoon_node::{Injection, Node, ProposeError};
+use pontoon_node::{Injection, ProposeError};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::admin_server::{Admin, AdminServer};
 use pontoon_proto::v1::credentials_server::CredentialsServer;
@@ -24,20 +29,20 @@ use pontoon_proto::v1::operators_server::OperatorsServer;
 use pontoon_proto::v1::placement_server::PlacementServer;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::GroupId;
-use pontoon_storage::Header;
-use tokio::sync::watch;
 use tonic::service::Routes;
 use tonic::{Extensions, Request, Response, Status};
 
 mod bulk;
 mod closing;
 mod connections;
+mod console;
 mod credentials;
 mod erasures;
 mod flow;
 mod groups;
 mod health;
 mod in_force;
+mod keyspace_state;
 mod keyspaces;
 mod leadership;
 mod limits;
@@ -61,13 +66,11 @@ mod status;
 mod tenants;
 mod timeline;
 
-pub use connections::with_connections;
+pub use console::Ring;
 pub use health::HealthFacts;
 use in_force::Effects;
+pub use keyspaces::save::SavePermits;
 use remote::{Position, Positions};
-#[doc(hidden)]
-#[doc(hidden)]
-pub use timeline::observe;
 
 /// The timeout for a leadership change, or for a new keyspace to become ready.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,16 +89,8 @@ pub type SetLogFilter = fn(&str) -> Result<(String, String), UsageError>;
 /// Serves the admin API of one store.
 #[derive(Clone, Debug)]
 pub struct AdminService {
-    /// The runtime of this store's Raft groups.
-    pub node: Node,
-    /// The storage engine that holds the state of the store's keyspaces and logs.
-    pub engine: Engine,
-    /// The registry of the cluster's stores and groups.
-    pub registry: watch::Receiver<Arc<Registry>>,
-    /// The keyspaces and logs that are served here.
-    pub directory: Arc<KeyspaceDirectory>,
-    /// The header of the store's log, which identifies the store and its cluster.
-    pub header: Header,
+    /// This store.
+    pub store: StoreHandle,
     /// The address that this store advertises to other stores.
     pub peer_address: String,
     /// The address that this store advertises to clients.
@@ -115,18 +110,41 @@ pub struct AdminService {
     pub files: Files,
     /// The parts of the store that only the `Health` RPC needs, to build the store's health report.
     pub health: Arc<HealthFacts>,
+    /// The store's data directory.
+    pub data_dir: PathBuf,
+    /// The limits of keyspaces and logs without their own.
+    pub limits: pontoon_kv::Limits,
+    /// The latencies and busiest groups of the last minute.
+    pub lately: Arc<RecentStats>,
+    /// The store's metrics of the last hour.
+    pub trends: Arc<Ring>,
+    /// The audit log, which also stores the timeline.
+    pub audit_log: Arc<AuditLog>,
+    /// The open connections of the client listeners.
+    pub connections: ClientConnections,
+    /// The permits for saves of keyspaces.
+    pub saves: SavePermits,
     /// The callback that implements `SetLogFilter`.
     pub set_log_filter: SetLogFilter,
 }
 
 impl AdminService {
+    /// Returns the task that samples the store's trends, settles the tenants' accounts and records the timeline, for ever. It reads the
+    /// system's clocks and `/proc`.
+    #[must_use]
+    pub fn observe(self, requests: RequestTimes) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(timeline::observe(&self), console::take_points(&self, &requests));
+        })
+    }
+
     fn registry(&self) -> Arc<Registry> {
-        Arc::clone(&self.registry.borrow())
+        self.store.registry()
     }
 
     /// Returns the time by which the registry drops expired tokens, in milliseconds since 1970.
     fn time_ms(&self) -> u64 {
-        self.node.time_ms(&self.registry())
+        self.store.node.time_ms(&self.registry())
     }
 
     /// Returns the id and kind of the named group, if it is visible to the caller. Opens its local replica if
@@ -193,12 +211,12 @@ impl AdminService {
 
     async fn keyspace(&self, record: &GroupRecord) -> api::Keyspace {
         let remote = self.remote_positions(vec![record]).await;
-        self.keyspace_among(record, &observed(&self.node).alive, &remote)
+        self.keyspace_among(record, &observed(&self.store.node).alive, &remote)
     }
 
     async fn keyspaces(&self, records: &[GroupRecord]) -> Vec<api::Keyspace> {
         let remote = self.remote_positions(records.iter().collect()).await;
-        let alive = observed(&self.node).alive;
+        let alive = observed(&self.store.node).alive;
         records.iter().map(|record| self.keyspace_among(record, &alive, &remote)).collect()
     }
 
@@ -236,7 +254,7 @@ impl AdminService {
     async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
         let effects = Effects::of([&change], &self.registry());
         let propose =
-            async { registry_result(change_registry(&self.node, self.with_placement(change)).await) };
+            async { registry_result(change_registry(&self.store.node, self.with_placement(change)).await) };
         self.put_in_force(effects, propose).await
     }
 }
@@ -256,8 +274,8 @@ fn registry_result<T>(reply: Result<T, ProposeError>) -> Result<T, Status> {
     })
 }
 
-/// Returns the routes of the admin services, the rarely used etcd services, and gRPC reflection.
-pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes {
+/// Returns the routes of the services of `pontoon.v1` that address no keyspace, and of gRPC reflection.
+pub fn routes(admin: AdminService) -> Routes {
     let routes = Routes::new(AdminServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(CredentialsServer::new(admin.clone()))
@@ -270,18 +288,11 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(api::purges_server::PurgesServer::new(admin.clone()))
         .add_service(api::quorum_recovery_server::QuorumRecoveryServer::new(admin.clone()))
         .add_service(api::store_maintenance_server::StoreMaintenanceServer::new(admin.clone()))
-        .add_service(LimitsServer::new(admin));
+        .add_service(LimitsServer::new(admin.clone()));
     let routes = routes.into_axum_router().layer(axum::middleware::from_fn(in_force::limit_waits));
     let routes = Routes::from(routes.layer(axum::middleware::from_fn(staleness::mark)))
-        .add_service(etcd.auth())
-        .add_service(etcd.cluster())
-        .add_service(pontoon_kv::Streams::new(etcd.election()))
-        .add_service(etcd.inspect())
-        .add_service(etcd.lock())
-        .add_service(etcd.maintenance())
-        // A keyspace restore carries values of any size that the source cluster allowed, so raise the message
-        // size limit.
-        .add_service(etcd.restore().max_decoding_message_size(64 << 20));
+        .add_service(api::connections_server::ConnectionsServer::new(admin.clone()))
+        .add_service(api::console_server::ConsoleServer::new(admin));
     reflection::add_to(routes.into_axum_router()).into()
 }
 
@@ -292,9 +303,9 @@ impl Admin for AdminService {
         request: Request<api::IdentityRequest>,
     ) -> Result<Response<api::IdentityResponse>, Status> {
         let mut response = Response::new(api::IdentityResponse {
-            cluster: self.header.cluster,
-            store: self.header.store.0,
-            name: self.header.name.clone(),
+            cluster: self.store.header.cluster,
+            store: self.store.header.store.0,
+            name: self.store.header.name.clone(),
             peer_address: self.peer_address.clone(),
             client_address: self.client_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -379,9 +390,9 @@ impl Admin for AdminService {
             return Ok(Response::new(answer));
         }
         self.awake(record.id()).await;
-        let keyspace = self.keyspace_among(&record, &observed(&self.node).alive, &Positions::new());
+        let keyspace = self.keyspace_among(&record, &observed(&self.store.node).alive, &Positions::new());
         let mut answer = api::DescribeKeyspaceResponse { keyspace: Some(keyspace), ..Default::default() };
-        if let Some(keyspace) = self.directory.keyspace(record.id()) {
+        if let Some(keyspace) = self.store.directory.keyspace(record.id()) {
             answer = tokio::task::spawn_blocking(move || with_figures(answer, &keyspace))
                 .await
                 .map_err(|error| outcome::internal(error.to_string()))?
@@ -495,7 +506,7 @@ impl Admin for AdminService {
             )));
         }
         let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
-        let transport = self.node.transport();
+        let transport = self.store.node.transport();
         let (messages_before, bytes_before) = transport.backlog_threshold();
         transport.set_backlog_threshold(size(messages), size(bytes));
         tracing::info!(messages, bytes, messages_before, bytes_before, "the bounds of the send queues");
@@ -538,12 +549,14 @@ impl Admin for AdminService {
             "clear" => None,
             name => Some(name.parse::<Injection>().map_err(|e| Status::invalid_argument(e.to_string()))?),
         };
-        self.node.failure_test(test).map_err(|e| Status::failed_precondition(e.to_string()))?;
+        self.store.node.failure_test(test).map_err(|e| Status::failed_precondition(e.to_string()))?;
         Ok(Response::new(api::FailureTestResponse {}))
     }
 
     async fn memory(&self, _: Request<api::MemoryRequest>) -> Result<Response<api::MemoryResponse>, Status> {
-        Ok(Response::new(api::MemoryResponse { figures: memory::figures(&self.node, &self.engine) }))
+        Ok(Response::new(api::MemoryResponse {
+            figures: memory::figures(&self.store.node, &self.store.engine),
+        }))
     }
 
     async fn health(

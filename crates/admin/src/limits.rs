@@ -37,10 +37,13 @@ impl Limits for AdminService {
             return Ok(Response::new(answer));
         }
         self.awake(record.id()).await;
-        let taken =
-            self.directory.keyspace(record.id()).map(|it| usage(&*it, it.size_bytes(), it.lease_count()));
-        let taken =
-            taken.or_else(|| self.directory.log(record.id()).map(|log| usage(&*log, log.used_bytes(), 0)));
+        let taken = self
+            .store
+            .directory
+            .keyspace(record.id())
+            .map(|it| usage(&*it, it.size_bytes(), it.lease_count()));
+        let taken = taken
+            .or_else(|| self.store.directory.log(record.id()).map(|log| usage(&*log, log.used_bytes(), 0)));
         let limits = Some(record.limits.unwrap_or_default());
         Ok(Response::new(api::GetLimitsResponse { limits, r#use: taken }))
     }

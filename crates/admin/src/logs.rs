@@ -198,7 +198,7 @@ impl AdminService {
             Ok(LogRoute::Here(log)) => Ok(LogLocation::Here(log)),
             Ok(LogRoute::Elsewhere(stores)) => {
                 self.relay.pass_on(request);
-                Ok(LogLocation::Elsewhere(self.relay.log_channel(&self.dialer, &self.node, name, stores)))
+                Ok(LogLocation::Elsewhere(self.relay.log_channel(&self.dialer, &self.store.node, name, stores)))
             }
             Err(refusal) => self.opened_log(record.id()).await.map(LogLocation::Here).ok_or(refusal),
         }
@@ -206,8 +206,8 @@ impl AdminService {
 
     fn route_to_log<T>(&self, record: &GroupRecord, request: &Request<T>) -> Result<LogRoute, Status> {
         let others = || self.reached_voters(record, request).map(LogRoute::Elsewhere);
-        match self.directory.log(record.id()) {
-            Some(log) if is_outdone(&self.node, record, self.node.store()) => {
+        match self.store.directory.log(record.id()) {
+            Some(log) if is_outdone(&self.store.node, record, self.store.node.store()) => {
                 Ok(others().unwrap_or(LogRoute::Here(log)))
             }
             Some(log) => Ok(LogRoute::Here(log)),
@@ -218,13 +218,14 @@ impl AdminService {
     /// Waits for the local replica of a log to open. Returns `None` if the registry assigns no voter to this store, or
     /// after [`OPEN_TIMEOUT`].
     async fn opened_log(&self, group: GroupId) -> Option<Arc<LogState>> {
-        let is_voter = |record: &GroupRecord| record.voters().any(|voter| voter.store == self.header.store.0);
+        let is_voter =
+            |record: &GroupRecord| record.voters().any(|voter| voter.store == self.store.header.store.0);
         let opened = async {
             while self.registry().group(group).is_some_and(is_voter) {
-                if let Some(log) = self.directory.log(group) {
+                if let Some(log) = self.store.directory.log(group) {
                     return Some(log);
                 }
-                self.directory.ask_for(group);
+                self.store.directory.ask_for(group);
                 tokio::time::sleep(OPEN_POLL_INTERVAL).await;
             }
             None
@@ -240,7 +241,7 @@ impl AdminService {
         command: Bytes,
     ) -> Result<Bytes, Status> {
         let propose = |command| async move {
-            self.node.propose(log.group(), command).await.map_err(|error| propose_status(&error))
+            self.store.node.propose(log.group(), command).await.map_err(|error| propose_status(&error))
         };
         authorization.propose(log.gate(), command, propose).await
     }
@@ -255,7 +256,7 @@ impl AdminService {
             LogLocation::Here(log) => log,
             LogLocation::Elsewhere(channel) => return AdminClient::new(channel).describe_log(request).await,
         };
-        let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(log.group())).await;
+        let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.store.node.read_barrier(log.group())).await;
         let (ownership, quota_bytes) = (self.log_ownership(&log), self.log_quota(&log).unwrap_or(0));
         let lost = log.control().borrow().lost().to_vec();
         let (figures, trim) =
@@ -313,7 +314,8 @@ impl AdminService {
         self.check_log_writable(&log).await?;
         let append = Append { id, prerequisite, data: asked.data };
         let quota = self.check_append_quota(&asked.name, &log, &append).await?;
-        let quota_bytes = quota.filter(|_| self.node.require(&self.registry(), ClusterVersion::V0_5).is_ok());
+        let quota_bytes =
+            quota.filter(|_| self.store.node.require(&self.registry(), ClusterVersion::V0_5).is_ok());
         let command = encode_append(&append, Conditions { since, quota_bytes });
         let reply = call.run(self.propose_to_log(&log, &authorization, command)).await?;
         if is_expired(&reply) {

@@ -21,19 +21,23 @@ impl AdminService {
         if change.creates().is_none() {
             return change;
         }
-        let (registry, alive) = (self.registry(), observed(&self.node).alive);
+        let (registry, alive) = (self.registry(), observed(&self.store.node).alive);
         let stays_up = |store| alive.contains(&store) && registry.permit(store).is_none();
         registry.placed(&change, stays_up).unwrap_or(change)
     }
 
     /// Returns the number of groups that a store leads, as it last reported on its link; 0 if it is down.
     fn leaders_on(&self, store: u64) -> u64 {
-        let links = self.node.transport().links();
+        let links = self.store.node.transport().links();
         let reported = reported_leads(&links)
             .get(&store)
             .copied()
-            .filter(|_| observed(&self.node).alive.contains(&store));
-        (if store == self.header.store.0 { self.node.groups_led() } else { reported.unwrap_or(0) }) as u64
+            .filter(|_| observed(&self.store.node).alive.contains(&store));
+        (if store == self.store.header.store.0 {
+            self.store.node.groups_led()
+        } else {
+            reported.unwrap_or(0)
+        }) as u64
     }
 
     /// Returns the reason why the drain of a store is not complete; `None` once it is, or has been ended.

@@ -19,8 +19,8 @@ impl AdminService {
         request: Request<api::LeaveRequest>,
     ) -> Result<api::LeaveResponse, Status> {
         let deadline = (!request.get_ref().detach).then(|| pending::deadline(&request));
-        self.remove(self.header.store.0, false, deadline).await?;
-        Ok(api::LeaveResponse { store: self.header.store.0, name: self.header.name.clone() })
+        self.remove(self.store.header.store.0, false, deadline).await?;
+        Ok(api::LeaveResponse { store: self.store.header.store.0, name: self.store.header.name.clone() })
     }
 
     pub(super) async fn kick(
@@ -45,7 +45,7 @@ impl AdminService {
             self.registry().stores.values().find(is_meant).map(|it| (it.store, it.name.clone()))
         };
         // A departing store loses its replica of the registry, and cannot catch up from then on.
-        if let Some(own) = departing().filter(|(store, _)| *store == self.header.store.0) {
+        if let Some(own) = departing().filter(|(store, _)| *store == self.store.header.store.0) {
             return Ok(own);
         }
         self.require_current().await?;
@@ -65,7 +65,7 @@ impl AdminService {
 
     /// Starts a store's removal, and waits for its end until `deadline`, if there is one. Returns whether it is complete.
     async fn remove(&self, store: u64, kick: bool, deadline: Option<Instant>) -> Result<bool, Status> {
-        match begin_removal(&self.node, &self.registry, store, kick).await {
+        match begin_removal(&self.store.node, &self.store.registry, store, kick).await {
             Ok(()) => {}
             Err(RemovalError::Unsafe(why)) => {
                 return Err(Status::failed_precondition(format!(
@@ -83,7 +83,7 @@ impl AdminService {
     }
 
     async fn until_removed(&self, store: u64, deadline: Instant) -> Result<(), Wait> {
-        wait_until(deadline, || async { removal_wait(&self.node, &self.registry, store) }).await
+        wait_until(deadline, || async { removal_wait(&self.store.node, &self.store.registry, store) }).await
     }
 
     pub(super) async fn moves(

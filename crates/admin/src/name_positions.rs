@@ -37,12 +37,12 @@ impl AdminService {
             return remote::optional(client.describe_position(request)).await.ok_or_else(silent);
         }
         self.awake(record.id()).await;
-        let barrier = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(record.id())).await;
+        let barrier = tokio::time::timeout(BARRIER_TIMEOUT, self.store.node.read_barrier(record.id())).await;
         let is_current = matches!(barrier, Ok(Ok(_)));
-        if let Some(log) = self.directory.log(record.id()) {
+        if let Some(log) = self.store.directory.log(record.id()) {
             return Ok(self.log_position(&log, is_current));
         }
-        let keyspace = self.directory.keyspace(record.id()).ok_or_else(silent)?;
+        let keyspace = self.store.directory.keyspace(record.id()).ok_or_else(silent)?;
         Ok(keyspace.position(is_current, registry.restore_source(id).is_some()))
     }
 
@@ -91,7 +91,7 @@ impl AdminService {
 
     async fn release(&self, mut keyspaces: Vec<(&GroupRecord, Vec<String>)>) -> Result<(), Status> {
         let registry = self.registry();
-        if self.node.require(&registry, ClusterVersion::V0_5).is_err() {
+        if self.store.node.require(&registry, ClusterVersion::V0_5).is_err() {
             return Ok(());
         }
         keyspaces.retain(|(record, names)| {
@@ -103,7 +103,7 @@ impl AdminService {
         if positions.is_empty() {
             return Ok(());
         }
-        registry_result(record_positions(&self.node, &RecordPositions { positions }).await).map(drop)
+        registry_result(record_positions(&self.store.node, &RecordPositions { positions }).await).map(drop)
     }
 
     /// Returns `None` if the keyspace has never served a client.

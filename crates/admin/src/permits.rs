@@ -47,8 +47,13 @@ impl StoreMaintenance for AdminService {
             holder,
             ttl: Duration::from_millis(ttl_ms),
         };
-        let acquired =
-            acquire_permit(&self.node, &self.registry, request, self.health_before_stop().boxed()).await;
+        let acquired = acquire_permit(
+            &self.store.node,
+            &self.store.registry,
+            request,
+            self.health_before_stop().boxed(),
+        )
+        .await;
         let mut response = api::AcquirePermitResponse { name: store.name, ..Default::default() };
         match acquired.map_err(|error| unavailable(&error))? {
             Ok(permit) => response.permit = Some(described_permit((store.store, &permit))),
@@ -75,7 +80,7 @@ impl StoreMaintenance for AdminService {
                     store.name
                 )));
             }
-            release_permit(&self.node, permit).await.map_err(|error| unavailable(&error))?;
+            release_permit(&self.store.node, permit).await.map_err(|error| unavailable(&error))?;
         }
         Ok(Response::new(api::ReleasePermitResponse { name: store.name, released: permit.is_some() }))
     }
@@ -86,14 +91,14 @@ impl StoreMaintenance for AdminService {
     ) -> Result<Response<api::FinalizeUpgradeResponse>, Status> {
         let deadline = pending::deadline(&request);
         self.catch_up().await;
-        finalize(&self.node, &self.registry()).await.map_err(|error| match error {
+        finalize(&self.store.node, &self.registry()).await.map_err(|error| match error {
             NotFinalized::Unavailable(error) => unavailable(&error),
             _ => Status::failed_precondition(format!("cannot finalize the upgrade: {error}")),
         })?;
         // A store uses the new formats, and refuses the earlier release, once it has applied the change.
         let running = |registry: &Registry| {
             let stays = |store: &u64| registry.stores.get(store).is_some_and(StoreRecord::stays);
-            observed(&self.node).alive.into_iter().filter(stays).collect()
+            observed(&self.store.node).alive.into_iter().filter(stays).collect()
         };
         self.until_applied(deadline, running).await?;
         let cluster_version = self.registry().version().to_string();

@@ -28,7 +28,7 @@ impl AdminService {
                 let registry = self.registry();
                 let record = registry.group(group)?;
                 (registry.move_outcome(record, &started) == MoveOutcome::Running)
-                    .then(|| registry.placement_wait([record], &observed(&self.node).alive))
+                    .then(|| registry.placement_wait([record], &observed(&self.store.node).alive))
             };
             wait_until(deadline, wait).await.map_err(|wait| pending::status(&wait))?;
         }
@@ -111,7 +111,7 @@ impl AdminService {
                 record.name
             )));
         }
-        let why = if !observed(&self.node).alive.contains(&to.store) {
+        let why = if !observed(&self.store.node).alive.contains(&to.store) {
             "is down"
         } else if !sites.accepts(to.store) {
             "is draining or nearly full"

@@ -53,7 +53,7 @@ impl AdminService {
             };
             timeout_at(deadline, confirmed).await.is_err().then_some(store)
         };
-        let mut asked = BTreeSet::from([self.header.store.0]);
+        let mut asked = BTreeSet::from([self.store.header.store.0]);
         loop {
             // Further stores are required once others have failed.
             let next = &required(&self.registry()) - &asked;
@@ -73,7 +73,7 @@ impl AdminService {
         required: impl Fn(&Registry) -> BTreeSet<u64>,
     ) -> Result<(), Status> {
         let deadline = deadline.max(Instant::now() + WAIT_MIN);
-        let Ok(Ok(index)) = timeout_at(deadline, self.node.read_barrier(META_GROUP)).await else {
+        let Ok(Ok(index)) = timeout_at(deadline, self.store.node.read_barrier(META_GROUP)).await else {
             return Err(pending::status(&"this store reaches no quorum of the registry (group meta)"));
         };
         let (lagging, registry) = (self.lagging_stores(index, deadline, required).await, self.registry());
@@ -92,12 +92,14 @@ impl AdminService {
         deadline: Instant,
     ) -> Result<GroupRecord, Status> {
         if change.settings.is_some() || change.limits.is_some() {
-            self.until_applied(deadline, |registry| concerned(registry, group, &observed(&self.node).alive))
-                .await?;
+            self.until_applied(deadline, |registry| {
+                concerned(registry, group, &observed(&self.store.node).alive)
+            })
+            .await?;
         }
         let settings = change.settings.clone().unwrap_or_default();
         let placed = || async {
-            let (registry, alive) = (self.registry(), observed(&self.node).alive);
+            let (registry, alive) = (self.registry(), observed(&self.store.node).alive);
             let record = registry.group(group)?;
             match settings.replicas.and_then(|_| registry.replica_count_wait(record, &alive)) {
                 None if settings.leader_zone.is_some() => self.leader_zone_wait(&registry, record).await,
@@ -114,7 +116,7 @@ impl AdminService {
         let (zone, name) = (record.leader_zone()?, &record.name);
         let is_in_zone = |store: u64| registry.sites.zone(store) == zone;
         if !record.voters().any(|voter| is_in_zone(voter.store)) {
-            let wait = registry.placement_wait([record], &observed(&self.node).alive);
+            let wait = registry.placement_wait([record], &observed(&self.store.node).alive);
             return Some(wait.about(&format!("{name:?} has no replica in the zone {zone:?}")));
         }
         self.awake(record.id()).await;

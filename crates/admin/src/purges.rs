@@ -31,8 +31,9 @@ impl AdminService {
 
     async fn own_purges(&self, groups: &[u64]) -> StorePurges {
         let is_current = self.catch_up().await;
-        let mut own = local_purges(&self.node, &self.engine, &self.health.data_dir, &self.registry(), groups);
-        own.name.clone_from(&self.header.name);
+        let mut own =
+            local_purges(&self.store.node, &self.store.engine, &self.data_dir, &self.registry(), groups);
+        own.name.clone_from(&self.store.header.name);
         if !is_current && groups.is_empty() {
             own.set_state(State::Pending);
             own.reason = "it reaches no quorum of the registry (group meta), and may not know of a deletion"
@@ -43,7 +44,7 @@ impl AdminService {
 
     async fn purges_at(&self, store: &StoreRecord, groups: &[u64]) -> StorePurges {
         let ask = async {
-            if !self.node.transport().is_linked(store.id()) {
+            if !self.store.node.transport().is_linked(store.id()) {
                 return Err(Status::unavailable("no link"));
             }
             let mut request = self.relay.own(ListPurgesRequest { groups: groups.to_vec() });

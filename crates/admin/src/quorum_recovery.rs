@@ -33,7 +33,7 @@ impl QuorumRecovery for AdminService {
         request: Request<api::PlanRecoveryRequest>,
     ) -> Result<Response<api::PlanRecoveryResponse>, Status> {
         let registry = self.registry_with_quorum().await?;
-        plan_recovery(&self.node, self.header.cluster, &registry, &request.get_ref().lost)
+        plan_recovery(&self.store.node, self.store.header.cluster, &registry, &request.get_ref().lost)
             .await
             .map(Response::new)
     }
@@ -44,7 +44,7 @@ impl QuorumRecovery for AdminService {
     ) -> Result<Response<api::ApplyRecoveryResponse>, Status> {
         let (deadline, request) = (pending::deadline(&request), request.into_inner());
         let (registry, detach) = (self.registry_with_quorum().await?, request.detach);
-        begin_recovery(&self.node, self.header.cluster, &registry, request).await?;
+        begin_recovery(&self.store.node, self.store.header.cluster, &registry, request).await?;
         if !detach {
             let unfinished = || {
                 Wait::Pending(
@@ -72,7 +72,7 @@ impl QuorumRecovery for AdminService {
             groups: last.decisions.values().map(|decision| decision.outcome.clone()).collect(),
             ..last.record.clone()
         });
-        let alive = observed(&self.node).alive;
+        let alive = observed(&self.store.node).alive;
         let is_awaited = |it: &&StoreRecord| {
             last.is_pending
                 && it.state() != StoreState::Reserved

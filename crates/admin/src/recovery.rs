@@ -10,7 +10,7 @@ use super::AdminService;
 
 impl AdminService {
     async fn change_restores<T: Default>(&self, command: RestoreCommand) -> Result<Response<T>, Status> {
-        match change_restores(&self.node, &command).await {
+        match change_restores(&self.store.node, &command).await {
             Ok(reply) if reply.is_done() => Ok(Response::new(T::default())),
             Ok(reply) => Err(Status::failed_precondition(reply.error)),
             Err(error) => Err(Status::unavailable(format!("the registry cannot be changed: {error}"))),
@@ -41,7 +41,7 @@ impl DisasterRecovery for AdminService {
         let registry = self.registry();
         let lineages = registry.stores.values().map(|store| store.lineage);
         let lineages = lineages.chain(registry.removed.values().map(|store| store.lineage));
-        let lineages = lineages.chain([self.node.identity().lineage]).collect();
+        let lineages = lineages.chain([self.store.node.identity().lineage]).collect();
         let mut response = api::DescribeRecoveryResponse { lineages, ..Default::default() };
         if let Some(standby) = registry.standby() {
             let copies = registry.groups.values().filter(|group| registry.is_standby_copy(group.group));

@@ -38,13 +38,19 @@ pub(crate) async fn optional<T>(call: impl Future<Output = Result<Response<T>, S
 impl AdminService {
     /// Returns whether the registry assigns no replica of the group to this store.
     pub(crate) fn is_remote(&self, record: &GroupRecord) -> bool {
-        record.on(self.header.store.0).is_none()
+        record.on(self.store.header.store.0).is_none()
     }
 
     /// Returns the other stores with a voter of the group, best first.
     pub(crate) fn ranked_voters(&self, record: &GroupRecord) -> Vec<Candidate> {
         // All of this store's calls to one group go to the same store, and different groups to different ones.
-        ranked_stores(&self.node, &self.registry(), record, record.group ^ self.header.store.0, false)
+        ranked_stores(
+            &self.store.node,
+            &self.registry(),
+            record,
+            record.group ^ self.store.header.store.0,
+            false,
+        )
     }
 
     /// Returns a channel to another store's admin API.
@@ -63,7 +69,7 @@ impl AdminService {
             return Err(Status::unavailable(format!("the replicas of {name:?} are moving; try again")));
         }
         let stores = self.ranked_voters(record).into_iter().map(|it| it.store);
-        let stores: Vec<_> = stores.filter(|store| self.node.transport().is_linked(*store)).collect();
+        let stores: Vec<_> = stores.filter(|store| self.store.node.transport().is_linked(*store)).collect();
         if stores.is_empty() {
             return Err(Status::unavailable(format!(
                 "this store does not serve {name:?}, and reaches no store that does; see `pontoon explain {name}`"
@@ -87,7 +93,7 @@ impl AdminService {
     pub(crate) fn unserving(&self, records: &[GroupRecord]) -> Vec<api::UnservingReplica> {
         let mut unserving = Vec::new();
         for (record, voter) in records.iter().flat_map(|record| record.voters().map(move |it| (record, it))) {
-            let health = replica_health(&self.node, record, StoreId(voter.store));
+            let health = replica_health(&self.store.node, record, StoreId(voter.store));
             if health.store.is_responsive() && !health.can_serve() {
                 unserving.push(api::UnservingReplica { keyspace: record.group, store: voter.store });
             }
@@ -103,9 +109,9 @@ impl AdminService {
         request: &mut Request<T>,
     ) -> Result<Option<AdminClient<StoreChannel>>, Status> {
         let registry = self.registry();
-        let leader = self.node.leadership(group).and_then(|(_, leader)| leader);
+        let leader = self.store.node.leadership(group).and_then(|(_, leader)| leader);
         let channel = match (leader, registry.group(group)) {
-            (Some(leader), _) if leader == self.node.store() => return Ok(None),
+            (Some(leader), _) if leader == self.store.node.store() => return Ok(None),
             (_, Some(record)) if self.is_remote(record) => self.forward_to_voter(record, request).await?,
             // Forward a request at most twice. The first store may have sent it to a follower.
             (Some(_), _) if Relay::hops(request) > 1 => {
@@ -123,8 +129,8 @@ impl AdminService {
     /// Returns the group's position: the one in `remote`, or else that of the local replica.
     pub(crate) fn position(&self, group: GroupId, remote: &Positions) -> Position {
         remote.get(&group.0).copied().unwrap_or_else(|| {
-            let (term, leader) = self.node.leadership(group).unwrap_or_default();
-            let applied = self.node.progress(group).map(|(_, applied)| applied.0);
+            let (term, leader) = self.store.node.leadership(group).unwrap_or_default();
+            let applied = self.store.node.progress(group).map(|(_, applied)| applied.0);
             Position { term, leader: leader.map(|store| store.0), applied }
         })
     }
@@ -138,7 +144,7 @@ impl AdminService {
             return Positions::new();
         }
         let stores: BTreeSet<_> = remote.values().flat_map(|it| it.voters()).map(|it| it.store).collect();
-        let stores = &stores & &connected_peers(&self.node);
+        let stores = &stores & &connected_peers(&self.store.node);
         let only = remote.values().next().copied().filter(|_| remote.len() == 1);
         let reports = join_all(stores.iter().map(|store| self.positions_at(*store, only))).await;
         let mut positions = Positions::new();

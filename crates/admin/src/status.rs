@@ -66,8 +66,9 @@ impl AdminService {
     /// Describes the cluster, given the positions of the groups on other stores.
     pub(super) fn cluster_status(&self, remote: &Positions) -> api::ClusterStatus {
         let registry = self.registry();
-        let links = self.node.transport().links();
-        let (reached, leads) = (observed(&self.node).alive, pontoon_node::internal::reported_leads(&links));
+        let links = self.store.node.transport().links();
+        let (reached, leads) =
+            (observed(&self.store.node).alive, pontoon_node::internal::reported_leads(&links));
         let mut groups = Vec::new();
         for record in registry.all_groups() {
             let replicas = record.replicas.iter().map(|r| r.store).collect();
@@ -85,7 +86,7 @@ impl AdminService {
                 applied,
             });
         }
-        let mut refused = self.node.refused_stores();
+        let mut refused = self.store.node.refused_stores();
         let mut stores: Vec<_> = registry
             .stores
             .values()
@@ -120,7 +121,7 @@ impl AdminService {
         let leftovers = self.leftovers(&registry);
         let troubles = self.troubles(&registry);
         api::ClusterStatus {
-            cluster: self.header.cluster,
+            cluster: self.store.header.cluster,
             stores,
             groups,
             connections,
@@ -133,18 +134,18 @@ impl AdminService {
     /// Returns this store's health warnings.
     fn troubles(&self, registry: &Registry) -> Vec<String> {
         let mut troubles = Vec::new();
-        if let Some(reason) = fatal_errors::failure(&self.node, &self.engine) {
+        if let Some(reason) = fatal_errors::failure(&self.store.node, &self.store.engine) {
             troubles.push(format!("this store has hit a fatal error and is about to restart: {reason}"));
         }
-        for group in &*self.node.stopped_replicas().borrow() {
+        for group in &*self.store.node.stopped_replicas().borrow() {
             let name = registry.group(*group).map_or_else(|| group.to_string(), |group| group.name.clone());
             troubles.push(format!(
                 "the state machine of the replica of {name} here has failed; it is reopened with back-off; the log \
                  says why"
             ));
         }
-        troubles.extend(self.node.diverged_groups().into_values());
-        troubles.extend(self.node.log().no_space().map(|no_space| no_space.to_string()));
+        troubles.extend(self.store.node.diverged_groups().into_values());
+        troubles.extend(self.store.node.log().no_space().map(|no_space| no_space.to_string()));
         troubles.extend(self.files.warnings());
         troubles.extend(self.exposure.warnings());
         let history = restart::history();
@@ -159,7 +160,7 @@ impl AdminService {
 
     /// Counts the local replicas that the registry no longer lists; `None` while the count is unknown.
     fn leftovers(&self, registry: &Registry) -> Option<u64> {
-        let log = self.node.log();
+        let log = self.store.node.log();
         let is_gone = |group: &GroupId| match registry.group(*group) {
             Some(record) => log.replica(*group).is_some_and(|here| record.has_removed(here)),
             None => registry.is_deleted(*group),
@@ -167,13 +168,13 @@ impl AdminService {
         let mut left: BTreeSet<_> = log.groups().into_iter().filter(is_gone).collect();
         // Read the list of replicas being destroyed after the list of logs, so that none is missed: a replica
         // is marked as being destroyed before its log is removed.
-        let (destroying, all_known) = self.directory.being_destroyed();
+        let (destroying, all_known) = self.store.directory.being_destroyed();
         left.extend(destroying);
         (all_known || !left.is_empty()).then_some(left.len() as u64)
     }
 
     pub(super) fn flow(&self) -> api::FlowControl {
-        let flow = self.node.flow();
+        let flow = self.store.node.flow();
         let pools = |view: &pontoon_flow::StoreView| api::FlowPools {
             store: view.store.0,
             eval_regular_bytes: view.eval_available.regular,
@@ -203,10 +204,10 @@ impl AdminService {
         group: GroupId,
         kind: GroupKind,
     ) -> Result<api::GroupStatus, Status> {
-        let status = self.node.group_status(group).await.ok_or_else(|| {
+        let status = self.store.node.group_status(group).await.ok_or_else(|| {
             Status::failed_precondition(format!(
                 "the replica of {name:?} on {} is not open; try again, or see `pontoon explain {name}`",
-                self.header.name
+                self.store.header.name
             ))
         })?;
         let core = &status.core;
@@ -215,9 +216,9 @@ impl AdminService {
             group: name.to_owned(),
             group_id: group.0,
             kind: group_kind(kind).into(),
-            cluster: self.header.cluster,
-            store: self.header.store.0,
-            name: self.header.name.clone(),
+            cluster: self.store.header.cluster,
+            store: self.store.header.store.0,
+            name: self.store.header.name.clone(),
             address: self.peer_address.clone(),
             status: self.member_status(group, core).into(),
             role: match core.role {
@@ -246,9 +247,9 @@ impl AdminService {
             commit: core.commit_index.0,
             applied: status.applied.0,
             connections: self.connections(),
-            disconnections: self.node.transport().links().iter().map(|l| l.disconnections).sum(),
+            disconnections: self.store.node.transport().links().iter().map(|l| l.disconnections).sum(),
             servers: self.servers(group, core),
-            space_low: self.node.log().space() != Space::Enough,
+            space_low: self.store.node.log().space() != Space::Enough,
             flow: status.flow.unwrap_or_default(),
         })
     }
@@ -259,7 +260,7 @@ impl AdminService {
         group: GroupId,
         core: &pontoon_raft_core::status::Status,
     ) -> api::MemberStatus {
-        if core.failed || self.node.log().stats().failed.is_some() {
+        if core.failed || self.store.node.log().stats().failed.is_some() {
             api::MemberStatus::Failed
         } else if let Some(moving) = self.moving(group) {
             moving
@@ -304,6 +305,7 @@ impl AdminService {
             unprocessed_bytes: l.unprocessed_bytes,
             disk_waits_ms: millis(l.disk_waits),
             round_trip_us: self
+                .store
                 .node
                 .transport()
                 .round_trip(l.store)
@@ -311,7 +313,7 @@ impl AdminService {
                 .map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
             waits_for: l.waits_for.map(|what| what.name().to_owned()),
         };
-        self.node.transport().links().into_iter().map(connection).collect()
+        self.store.node.transport().links().into_iter().map(connection).collect()
     }
 
     fn servers(&self, group: GroupId, core: &pontoon_raft_core::status::Status) -> Vec<api::GroupServer> {
@@ -340,11 +342,11 @@ impl AdminService {
     /// Returns whether this store's replica of the group is joining or leaving; `None` if neither.
     fn moving(&self, group: GroupId) -> Option<api::MemberStatus> {
         let registry = self.registry();
-        match registry.group(group)?.on(self.header.store.0)?.state() {
+        match registry.group(group)?.on(self.store.header.store.0)?.state() {
             ReplicaState::Joining | ReplicaState::JoiningLearner => Some(api::MemberStatus::Joining),
             ReplicaState::Removing => Some(api::MemberStatus::Leaving),
             ReplicaState::Voter | ReplicaState::Learner => {
-                let own = registry.stores.get(&self.header.store.0)?;
+                let own = registry.stores.get(&self.store.header.store.0)?;
                 own.goes().then_some(api::MemberStatus::Leaving)
             }
         }

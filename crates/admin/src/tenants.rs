@@ -32,7 +32,7 @@ impl AdminService {
                 return Ok(refused);
             }
             let effects = Effects::of(changes.iter().map(|(change, _)| *change), &registry);
-            let propose = async { registry_result(change_batch(&self.node, &batch).await) };
+            let propose = async { registry_result(change_batch(&self.store.node, &batch).await) };
             return self.put_in_force(effects, propose).await;
         }
         match changes.first() {
@@ -142,7 +142,7 @@ impl AdminService {
     /// Checks a request that sets `shard_of`. An empty `parent` removes the setting.
     pub(crate) fn check_shard_of(&self, name: &str, parent: &str) -> Result<(), Status> {
         // The registry ignores the setting under an older cluster version.
-        let finalized = self.node.require(&self.registry(), ClusterVersion::OLDEST);
+        let finalized = self.store.node.require(&self.registry(), ClusterVersion::OLDEST);
         finalized.map_err(|lacking| Status::failed_precondition(lacking.to_string()))?;
         if parent.is_empty() {
             return Ok(());

@@ -23,21 +23,16 @@ const EVENTS_MAX: u32 = 10_000;
 const END_MS: u64 = 1 << 48;
 
 /// Settles the tenants' accounts, and records this store's and the cluster's events, for ever.
-pub async fn observe(admin: AdminService) {
-    if let Some(timeline) = admin.timeline() {
-        tokio::join!(own_events::run(&admin, &timeline), cluster_events::run(&admin, &timeline));
-    }
+pub(crate) async fn observe(admin: &AdminService) {
+    let timeline = admin.audit_log.timeline();
+    tokio::join!(own_events::run(admin, &timeline), cluster_events::run(admin, &timeline));
 }
 
 impl AdminService {
-    fn timeline(&self) -> Option<pontoon_gateway::internal::Timeline> {
-        Some(self.health.audit_log.as_ref()?.timeline())
-    }
-
     /// Returns the events in another store's outbox; `None` if it does not respond.
     async fn outbox_of(&self, store: &StoreRecord) -> Option<Vec<Event>> {
         let channel =
-            self.channel_to(store.store).ok().filter(|_| self.node.transport().is_linked(store.id()))?;
+            self.channel_to(store.store).ok().filter(|_| self.store.node.transport().is_linked(store.id()))?;
         let mut request = self.relay.own(ListEventsRequest::default());
         self.relay.pass_on(&mut request);
         let listed =
@@ -51,11 +46,10 @@ impl AdminService {
         period_ms: std::ops::Range<u64>,
         is_wanted: impl Fn(&Event) -> bool,
     ) -> (Vec<Event>, Vec<String>) {
-        let (Some(timeline), registry) = (self.timeline(), self.registry()) else {
-            return Default::default();
-        };
+        let (timeline, registry) = (self.audit_log.timeline(), self.registry());
         let is_other = |it: &&StoreRecord| {
-            it.id() != self.node.store() && matches!(it.state(), StoreState::Member | StoreState::Leaving)
+            it.id() != self.store.node.store()
+                && matches!(it.state(), StoreState::Member | StoreState::Leaving)
         };
         let others: Vec<_> = registry.stores.values().filter(is_other).collect();
         // An event leaves its outbox only after it is replicated, so read the outboxes first.
@@ -97,7 +91,7 @@ impl Timeline for AdminService {
             )));
         }
         let (mut events, gaps, limit) = if is_of_store && !is_owner {
-            (self.timeline().map(|it| it.unreplicated()).unwrap_or_default(), Vec::new(), usize::MAX)
+            (self.audit_log.timeline().unreplicated(), Vec::new(), usize::MAX)
         } else {
             let registry = self.registry();
             let named = registry.group_named(&keyspace).filter(|group| Caller::sees(&caller, group));

@@ -73,7 +73,7 @@ mod tests;
 
 pub use backup::export::{BackupExportOptions, BackupExportReport, ExportedGroup, export_backup};
 pub use backup::{BackupOptions, BackupReport, backup};
-pub use continuous::archivist::{Archivist, KeyPolicy};
+pub use continuous::archivist::{Archivist, AskHealth, KeyPolicy};
 pub use erasure::{BackupErasure, CataloguedTenant, erase_from_backup};
 pub use error::Error;
 pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};

@@ -21,17 +21,14 @@
 //! | `standby/late_copies.rs` | opens the copies that are undeleted or named after the promotion |
 //! | `standby/successor.rs` | notices that a restored cluster has replaced the primary |
 
-use std::sync::Arc;
-
 use pontoon_bucket::Bucket;
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::{change_restores, one_line, random_id};
-use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{AUDIT_NAME, META_GROUP, Registry, RestoreCommand, Standby};
 use pontoon_proto::v1::PromotionCheck;
 use serde::Serialize;
-use tokio::sync::watch;
 
 use crate::error::{Error, unusable};
 use crate::format::catalogue::Catalogue;
@@ -63,9 +60,7 @@ mod tail;
 /// The part of a store that follows another cluster's continuous backup.
 #[derive(Debug)]
 pub struct StandbyTask {
-    node: Node,
-    engine: Engine,
-    registry: watch::Receiver<Arc<Registry>>,
+    store: StoreHandle,
     session: Session,
     root: Bucket,
     history: Option<String>,
@@ -75,15 +70,8 @@ impl StandbyTask {
     /// Creates the task. `session` must reach the store's own cluster as an admin. `bucket` is the primary's `--backup-to`,
     /// and `history` names the history in it, if there are several.
     #[must_use]
-    pub fn new(
-        node: Node,
-        engine: Engine,
-        registry: watch::Receiver<Arc<Registry>>,
-        session: Session,
-        bucket: Bucket,
-        history: Option<String>,
-    ) -> Self {
-        Self { node, engine, registry, session, root: bucket, history }
+    pub fn new(store: StoreHandle, session: Session, bucket: Bucket, history: Option<String>) -> Self {
+        Self { store, session, root: bucket, history }
     }
 
     /// Runs the task on a thread of its own until `stop` completes.
@@ -105,9 +93,9 @@ impl StandbyTask {
     #[doc(hidden)]
     pub async fn while_leading(&self) {
         loop {
-            if self.node.leads(META_GROUP) && self.node.read_barrier(META_GROUP).await.is_ok() {
+            if self.store.node.leads(META_GROUP) && self.store.node.read_barrier(META_GROUP).await.is_ok() {
                 let deposed = async {
-                    while self.node.leads(META_GROUP) {
+                    while self.store.node.leads(META_GROUP) {
                         tokio::time::sleep(POLL_INTERVAL).await;
                     }
                 };
@@ -118,12 +106,12 @@ impl StandbyTask {
     }
 
     async fn follow(&self) {
-        let work = self.engine.works().begin("standby", 0, &self.root.place().to_string());
+        let work = self.store.works().begin("standby", 0, &self.root.place().to_string());
         let standby = self.attach(&work).await;
         let bucket = self.root.below(&standby.history);
         let cluster = state::Cluster {
-            node: &self.node,
-            registry: &self.registry,
+            node: &self.store.node,
+            registry: &self.store.registry,
             session: &self.session,
             root: &self.root,
             bucket,
@@ -146,7 +134,7 @@ impl StandbyTask {
             ..PromotionCheck::default()
         });
         loop {
-            let registry = Arc::clone(&self.registry.borrow());
+            let registry = self.store.registry();
             if let Some(standby) = registry.standby() {
                 return standby.clone();
             }
@@ -158,7 +146,7 @@ impl StandbyTask {
     }
 
     async fn choose(&self, registry: &Registry) -> anyhow::Result<()> {
-        let own = own_lineages(&self.node, registry);
+        let own = own_lineages(&self.store.node, registry);
         let mut all = histories(&self.root).await?;
         all.retain(|history| !history.is_one_off() && !history.is_written_by(&own));
         if all.is_empty() {
@@ -167,7 +155,8 @@ impl StandbyTask {
         let query = Query { history: self.history.as_deref(), is_standby: true, ..Query::default() };
         let history = pick_history(&self.root, all, query).await?;
         check_key(&self.root, &history)?;
-        let reply = change_restores(&self.node, &RestoreCommand::follow(&history.name, random_id()?)).await?;
+        let reply =
+            change_restores(&self.store.node, &RestoreCommand::follow(&history.name, random_id()?)).await?;
         anyhow::ensure!(reply.is_done(), reply.error);
         Ok(())
     }

@@ -49,9 +49,6 @@ impl Lane {
 }
 
 /// The handle through which one client sends its requests, one at a time.
-#[expect(
-    reason = "there are few connections, and boxing would add an indirection to every request"
-)]
 pub(super) enum Caller<'a> {
     Grpc { caller: wire::Caller<'a>, range: &'a wire::Call, put: &'a wire::Call, txn: &'a wire::Call },
     Json(json::Caller),

@@ -9,18 +9,16 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_kv::internal::{AccessGate, access_barrier};
-use pontoon_node::Node;
 use pontoon_node::meta::internal::{AccessCommand, PendingChange};
 use pontoon_node::meta::{ClusterVersion, META_GROUP, Registry};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::handle::StoreHandle;
 use crate::membership::driver::observed;
 use crate::registry::change_access;
-use crate::replicas::directory::KeyspaceDirectory;
 use crate::replicas::dormant;
 
 /// The time that the stores get to confirm a change, before barriers are proposed. A barrier wakes a dormant keyspace.
@@ -39,30 +37,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The tasks that confirm access revisions and propose barriers.
 #[derive(Clone, Debug)]
 pub(crate) struct AccessEnforcer {
-    pub(crate) node: Node,
-    pub(crate) registry: watch::Receiver<Arc<Registry>>,
-    pub(crate) directory: Arc<KeyspaceDirectory>,
+    pub(crate) store: StoreHandle,
 }
 
 impl AccessEnforcer {
     /// Confirms each new revision once this store enforces it.
-    pub(crate) async fn confirm_revisions(mut self) {
-        let own = self.node.store().0;
+    pub(crate) async fn confirm_revisions(self) {
+        let mut changes = self.store.registry.clone();
+        let own = self.store.node.store().0;
         loop {
-            let registry = Arc::clone(&self.registry.borrow_and_update());
+            let registry = Arc::clone(&changes.borrow_and_update());
             let (revision, confirmed) = (registry.access().revision(), registry.access().confirmed_by(own));
             let is_due = confirmed < Some(revision)
                 && registry.version() >= ClusterVersion::V0_5
                 && registry.stores.contains_key(&own);
             if !is_due {
                 drop(registry);
-                if in_order(self.registry.changed()).await.is_err() {
+                if in_order(changes.changed()).await.is_err() {
                     return;
                 }
                 continue;
             }
             self.enforce(&registry, confirmed).await;
-            let reply = change_access(&self.node, &AccessCommand::confirm(own, revision)).await;
+            let reply = change_access(&self.store.node, &AccessCommand::confirm(own, revision)).await;
             if !reply.is_ok_and(|reply| reply.is_done()) {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -76,13 +73,13 @@ impl AccessEnforcer {
         let is_overtaken = |change: &&PendingChange| {
             let has_writes = |gate: &AccessGate| gate.has_writes() && gate.revision() < change.revision;
             registry.groups.contains_key(&change.group)
-                && self.directory.with_gate(GroupId(change.group), has_writes) == Some(true)
+                && self.store.directory.with_gate(GroupId(change.group), has_writes) == Some(true)
         };
         self.propose_barriers(changes().filter(is_overtaken).map(|it| (it.group, it.revision)).collect())
             .await;
         // The other changes are in the checkpoint already. After a restart without its peers, the store must know them all.
         if changes().any(|change| !change.names.is_empty()) {
-            self.node.checkpoint_registry().await;
+            self.store.node.checkpoint_registry().await;
         }
         for change in changes() {
             while !self.has_followed(change) {
@@ -93,33 +90,35 @@ impl AccessEnforcer {
 
     /// Returns whether this store's routes and replicas reflect a deletion.
     fn has_followed(&self, change: &PendingChange) -> bool {
-        let (registry, group) = (self.registry.borrow(), GroupId(change.group));
+        let (registry, group) = (self.store.registry.borrow(), GroupId(change.group));
         let is_stale = |name: &String| {
-            registry.names.get(name) != Some(&change.group) && self.directory.is_named(name, group)
+            registry.names.get(name) != Some(&change.group) && self.store.directory.is_named(name, group)
         };
         let may_vote = || {
-            self.node.leadership(group).is_some()
-                || (self.node.dormant_at(group).is_some() && self.node.log().replica(group).is_some())
+            self.store.node.leadership(group).is_some()
+                || (self.store.node.dormant_at(group).is_some()
+                    && self.store.node.log().replica(group).is_some())
         };
         !change.names.iter().any(is_stale) && (registry.groups.contains_key(&change.group) || !may_vote())
     }
 
     /// Proposes the barriers of the changes that some store has not confirmed in time.
-    pub(crate) async fn order_changes(mut self) {
+    pub(crate) async fn order_changes(self) {
+        let mut changes = self.store.registry.clone();
         // The time at which each group's pending change was first seen.
         let mut seen = BTreeMap::new();
         loop {
-            let (registry, now) = (Arc::clone(&self.registry.borrow_and_update()), Instant::now());
+            let (registry, now) = (Arc::clone(&changes.borrow_and_update()), Instant::now());
             let pending = registry.access().pending();
             seen = pending.map(|it| (it.group, seen.get(&it.group).copied().unwrap_or(now))).collect();
             if seen.is_empty() {
                 drop(registry);
-                if in_order(self.registry.changed()).await.is_err() {
+                if in_order(changes.changed()).await.is_err() {
                     return;
                 }
                 continue;
             }
-            let (alive, own) = (observed(&self.node).alive, self.node.store().0);
+            let (alive, own) = (observed(&self.store.node).alive, self.store.node.store().0);
             let is_due = |change: &&PendingChange| {
                 let age = now.duration_since(seen[&change.group]);
                 let Some(record) = registry.groups.get(&change.group).filter(|_| age >= BARRIER_DELAY) else {
@@ -135,12 +134,12 @@ impl AccessEnforcer {
             };
             let due = registry.access().pending().filter(is_due).map(|it| (it.group, it.revision)).collect();
             // The removal of a store or a replica can complete a change. An empty report then makes the registry forget it.
-            let has_leftovers = self.node.leads(META_GROUP)
+            let has_leftovers = self.store.node.leads(META_GROUP)
                 && registry.access().pending().any(|change| registry.is_in_force(change, change.revision));
             drop(registry);
             self.propose_barriers(due).await;
             if has_leftovers {
-                let _ = change_access(&self.node, &AccessCommand::ordered(BTreeMap::new())).await;
+                let _ = change_access(&self.store.node, &AccessCommand::ordered(BTreeMap::new())).await;
             }
             // Many stuck changes must not keep a core busy.
             sleep(RETRY_INTERVAL * (1 + u32::try_from(seen.len() / 2_000).unwrap_or(u32::MAX - 1))).await;
@@ -150,9 +149,9 @@ impl AccessEnforcer {
     /// Proposes barriers, given as group ids with revisions, and reports those that are committed. The others stay pending.
     async fn propose_barriers(&self, barriers: Vec<(u64, u64)>) {
         let propose = |(group, revision): (u64, u64)| async move {
-            dormant::awake(&self.node, &self.directory, GroupId(group)).await;
+            dormant::awake(&self.store.node, &self.store.directory, GroupId(group)).await;
             let proposed =
-                timeout(BARRIER_TIMEOUT, self.node.propose(GroupId(group), access_barrier(revision)));
+                timeout(BARRIER_TIMEOUT, self.store.node.propose(GroupId(group), access_barrier(revision)));
             matches!(proposed.await, Ok(Ok(_))).then_some((group, revision))
         };
         let outcomes = stream::iter(barriers).map(propose).buffer_unordered(BARRIERS_IN_FLIGHT_MAX);
@@ -160,7 +159,7 @@ impl AccessEnforcer {
         while let Some(batch) = batches.next().await {
             let committed: BTreeMap<_, _> = batch.into_iter().flatten().collect();
             if !committed.is_empty() {
-                let _ = change_access(&self.node, &AccessCommand::ordered(committed)).await;
+                let _ = change_access(&self.store.node, &AccessCommand::ordered(committed)).await;
             }
         }
     }

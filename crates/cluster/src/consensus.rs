@@ -1,6 +1,5 @@
 //! Implements the consensus interface of the etcd services on top of the node.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,14 +8,13 @@ use pontoon_kv::consensus::{
     Consensus, MemberChange, MemberChangeError, MemberInfo, MoveLeaderError, ReplicaStatus,
 };
 use pontoon_node::meta::internal::NameFloor;
-use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, meta_command};
-use pontoon_node::{Node, ProposeError, ReadError};
+use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, RestoreCommand, StoreRecord, meta_command};
+use pontoon_node::{ProposeError, ReadError};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
-use pontoon_storage::Header;
 use pontoon_tls::ServerTls;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::handle::StoreHandle;
 use crate::membership::changes::MemberChanges;
 use crate::membership::driver::observed;
 use crate::net::hosts;
@@ -28,10 +26,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Adapts a `Node` to the `Consensus` trait of the etcd services. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct NodeConsensus {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
+    store: StoreHandle,
     changes: MemberChanges,
-    cluster: u64,
     election_timeout: Duration,
     schemes: Schemes,
     /// The TLS configuration of the client listeners.
@@ -49,68 +45,59 @@ pub struct Schemes {
 }
 
 impl NodeConsensus {
-    /// Creates the adapter for the store that the log's `header` identifies.
+    /// Creates the adapter. Member lists use a per-store host name for a keyspace only if the certificate of `client_tls` covers it.
+    /// On a store that was started as a standby, the keyspace `default` rejects clients from the first request on, and not only once
+    /// the primary's backup is found.
     pub fn new(
-        node: Node,
-        registry: watch::Receiver<Arc<Registry>>,
-        header: &Header,
+        store: StoreHandle,
         election_timeout: Duration,
         schemes: Schemes,
+        client_tls: Option<ServerTls>,
+        is_standby: bool,
     ) -> Self {
         Self {
-            changes: MemberChanges::new(node.clone(), registry.clone()),
-            node,
-            registry,
-            cluster: header.cluster,
+            changes: MemberChanges::new(store.clone()),
+            store,
             election_timeout,
             schemes,
-            client_tls: None,
-            is_standby: false,
+            client_tls,
+            is_standby,
         }
-    }
-
-    /// Sets the client listeners' TLS configuration. Member lists then use a per-store host name for a
-    /// keyspace only if the certificate covers it.
-    #[must_use]
-    pub fn with_client_tls(self, client_tls: Option<ServerTls>) -> Self {
-        Self { client_tls, ..self }
-    }
-
-    /// Declares that the store was started as a standby. The keyspace `default` then rejects clients from the first
-    /// request on, and not only once the primary's backup is found.
-    #[must_use]
-    pub fn with_standby(self, is_standby: bool) -> Self {
-        Self { is_standby, ..self }
     }
 }
 
 impl Consensus for NodeConsensus {
     async fn propose(&self, group: GroupId, command: Bytes) -> Result<Bytes, ProposeError> {
-        self.node.propose(group, command).await
+        self.store.node.propose(group, command).await
     }
 
     async fn read_barrier(&self, group: GroupId) -> Result<LogIndex, ReadError> {
-        self.node.read_barrier(group).await
+        self.store.node.read_barrier(group).await
     }
 
     fn status(&self, group: GroupId) -> Option<ReplicaStatus> {
-        let (term, leader) = self.node.leadership(group)?;
-        let (commit_index, applied_index) = self.node.progress(group)?;
-        let is_learner =
-            self.registry.borrow().stores.get(&self.node.store().0).is_some_and(|own| own.learner);
+        let (term, leader) = self.store.node.leadership(group)?;
+        let (commit_index, applied_index) = self.store.node.progress(group)?;
+        let is_learner = self
+            .store
+            .registry
+            .borrow()
+            .stores
+            .get(&self.store.node.store().0)
+            .is_some_and(|own| own.learner);
         Some(ReplicaStatus { leader, term: Term(term), commit_index, applied_index, is_learner })
     }
 
     async fn members_barrier(&self) -> Result<(), ReadError> {
-        self.node.read_barrier(META_GROUP).await.map(|_| ())
+        self.store.node.read_barrier(META_GROUP).await.map(|_| ())
     }
 
     fn has_one_replica(&self, group: GroupId) -> bool {
-        self.registry.borrow().group(group).is_some_and(|record| record.voters().count() == 1)
+        self.store.registry.borrow().group(group).is_some_and(|record| record.voters().count() == 1)
     }
 
     fn members(&self, group: GroupId) -> Vec<MemberInfo> {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         let Some(record) = registry.groups.get(&group.0) else { return Vec::new() };
         // The member list of the keyspace `default` represents the whole cluster. So it has every store,
         // including those that have no replica of that keyspace yet, or whose removal is not complete.
@@ -134,7 +121,7 @@ impl Consensus for NodeConsensus {
     }
 
     fn member_address(&self, group: GroupId, store: StoreId, dialled: &str) -> Option<String> {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         hosts::member_address(
             &registry,
             registry.groups.get(&group.0)?,
@@ -144,8 +131,8 @@ impl Consensus for NodeConsensus {
     }
 
     async fn own_host(&self, group: GroupId, dialled: &str) -> Option<String> {
-        let registry = Arc::clone(&self.registry.borrow());
-        let (group, own) = (registry.groups.get(&group.0)?, registry.stores.get(&self.node.store().0)?);
+        let registry = self.store.registry();
+        let (group, own) = (registry.groups.get(&group.0)?, registry.stores.get(&self.store.node.store().0)?);
         let is_certified = |host: &str| match &self.client_tls {
             Some(tls) => tls.is_valid_for(host),
             None => !self.schemes.clients_encrypted,
@@ -154,7 +141,7 @@ impl Consensus for NodeConsensus {
     }
 
     fn retention(&self, group: GroupId, default: Option<Retention>) -> Option<Retention> {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         let own = registry.groups.get(&group.0).and_then(|record| record.settings.as_ref()?.auto_compaction);
         own.map_or(default, |own| match (own.period_ms, own.revisions) {
             (0, 0) => None,
@@ -173,34 +160,35 @@ impl Consensus for NodeConsensus {
 
     fn advertises_other_address(&self, store: StoreId, address: &str) -> bool {
         let differs =
-            self.registry.borrow().stores.get(&store.0).is_some_and(|it| it.peer_address != address);
-        differs && observed(&self.node).alive.contains(&store.0)
+            self.store.registry.borrow().stores.get(&store.0).is_some_and(|it| it.peer_address != address);
+        differs && observed(&self.store.node).alive.contains(&store.0)
     }
 
     fn restore_source(&self, group: GroupId) -> Option<u64> {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         let is_first_copy =
             self.is_standby && group == DEFAULT_GROUP && !registry.standby().is_some_and(|it| it.is_complete);
         registry.restore_source(group.0).or_else(|| is_first_copy.then_some(RestoreCommand::STANDBY_SOURCE))
     }
 
     fn name_floor(&self, group: GroupId) -> Option<NameFloor> {
-        self.registry.borrow().name_floor(group.0)
+        self.store.registry.borrow().name_floor(group.0)
     }
 
     async fn require_authors(&self, group: GroupId) -> Result<(), tonic::Status> {
-        if self.registry.borrow().sites.in_use {
+        if self.store.registry.borrow().sites.in_use {
             return Ok(());
         }
         // Upgrade the registry to format version 3, by proposing a settings change that changes nothing else.
         // That keeps out stores of older releases, which cannot read key versions that record their authors.
         let configure =
             meta_command::ConfigureGroup { group: group.0, change: Default::default(), restores: true };
-        let why = match change_registry(&self.node, meta_command::Change::ConfigureGroup(configure)).await {
-            Ok(reply) if reply.is_done() => return Ok(()),
-            Ok(reply) => reply.error,
-            Err(error) => error.to_string(),
-        };
+        let why =
+            match change_registry(&self.store.node, meta_command::Change::ConfigureGroup(configure)).await {
+                Ok(reply) if reply.is_done() => return Ok(()),
+                Ok(reply) => reply.error,
+                Err(error) => error.to_string(),
+            };
         Err(tonic::Status::unavailable(format!(
             "pontoon: cannot record in the registry that the keyspace has authors: {why}"
         )))
@@ -208,8 +196,8 @@ impl Consensus for NodeConsensus {
 
     async fn move_leader(&self, group: GroupId, to: StoreId) -> Result<(), MoveLeaderError> {
         let declined =
-            self.node.begin_transfer(group, Some(to)).await.map_err(|_| MoveLeaderError::BadTarget)?;
-        let moved = self.node.confirmed_leader(group, |leader, _| leader == to);
+            self.store.node.begin_transfer(group, Some(to)).await.map_err(|_| MoveLeaderError::BadTarget)?;
+        let moved = self.store.node.confirmed_leader(group, |leader, _| leader == to);
         pontoon_platform::select! {
             moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved) => moved.map(drop).map_err(|_| MoveLeaderError::TimedOut),
             () = declined => Err(MoveLeaderError::BadTarget),
@@ -221,10 +209,10 @@ impl Consensus for NodeConsensus {
     }
 
     fn cluster_id(&self) -> u64 {
-        self.cluster
+        self.store.header.cluster
     }
 
     fn store_id(&self) -> StoreId {
-        self.node.store()
+        self.store.node.store()
     }
 }

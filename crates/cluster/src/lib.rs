@@ -9,6 +9,7 @@
 //! | module | job |
 //! |---|---|
 //! | `runtime/` | opens, starts and stops a store; the server and the simulation both run it |
+//! | `handle.rs` | the handle through which services and tasks reach the store's components |
 //! | `startup/` | data directories, static bootstrap, and retries during start-up |
 //! | `supervision/` | fatal-error detection, self-restart and graceful shutdown |
 //! | `net/` | addresses, host names, peer liveness and calls between stores |
@@ -31,6 +32,7 @@
 mod access;
 mod consensus;
 pub mod diagnosis;
+mod handle;
 mod ids;
 #[doc(hidden)]
 pub mod internal;
@@ -56,12 +58,13 @@ pub mod upgrade;
 mod work_kind;
 
 pub use consensus::{NodeConsensus, Schemes};
+pub use handle::{Components, StoreHandle};
 pub use ids::is_id;
 pub use membership::driver::{Members, is_settled, observed};
 pub use membership::join::request_join_with_token;
 pub use membership::join::{
-    Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, UnannouncedJoins, establish,
-    request_join,
+    Granted, JoinAttempt, JoinAudit, JoinNote, JoinRules, MembershipService, Peer, UnannouncedJoins,
+    establish, request_join,
 };
 pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
 pub use net::address_book::{AddressBook, alternate_addresses};
@@ -75,7 +78,7 @@ pub use process::error::{UsageError, exit_code, one_line};
 pub use process::escape::{escape_unprintable, is_unprintable};
 pub use random::{random_entry_id, random_id, random_u64};
 pub use registry::{change_registry, change_restores};
-pub use replicas::compare::{Comparer, ReplicasService};
+pub use replicas::compare::ReplicasService;
 pub use replicas::directory::KeyspaceDirectory;
 pub use replicas::dormant;
 pub use replicas::reconcile::{Followed, Reconciler};

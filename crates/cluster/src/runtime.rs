@@ -1,5 +1,5 @@
-//! Starts a store's components in order, and stops them. `pontoon-server` adds listeners, the gateway and the admin API
-//! to this; `pontoon-store-sim` runs it on simulated machines.
+//! Starts a store's components in order, and stops them. `pontoon-assembly` adds the gateway and the admin API to
+//! this, for the server and for the simulation.
 //!
 //! The order is: [`DataDir::prepare_join`] and [`DataDir::join`], [`DataDir::open`], [`Runtime::start`],
 //! [`Runtime::discover_peers`], the peer listener with [`Runtime::peer_routes`], [`Runtime::participate`], and
@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_kv::{Engine, EtcdServices, Limits, MaintenanceStats, Retention};
+use pontoon_kv::{EtcdServices, Limits, MaintenanceStats, Retention};
 use pontoon_node::lineage::{Fenced, awaits_introduction};
 use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, RegistryMachine, Site, StoreRecord, StoreState};
 use pontoon_node::{Node, NodeConfig};
@@ -26,23 +26,22 @@ use pontoon_proto::peer::v1::membership_server::MembershipServer;
 use pontoon_proto::peer::v1::replicas_server::ReplicasServer;
 use pontoon_proto::peer::v1::survivor_server::SurvivorServer;
 use pontoon_raft_core::types::{ReplicaId, StoreId};
-use pontoon_storage::Header;
 use pontoon_transport::TransportConfig;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 pub use self::open::{DataDir, Identity, Opened};
 use crate::access::AccessEnforcer;
 use crate::consensus::NodeConsensus;
+use crate::handle::{Components, StoreHandle};
 use crate::membership::driver::Members;
-use crate::membership::join::{AwaitedPeers, Granted, MembershipService};
+use crate::membership::join::{AwaitedPeers, Granted, JoinRules, MembershipService};
 use crate::net::address::{HostPort, NamedAddress};
 use crate::net::address_book::{AddressBook, alternate_addresses};
 use crate::placement::{Downtime, SiteReporter};
 use crate::random::random_u64;
 use crate::recovery::survey::Surveyor;
-use crate::replicas::compare::{Comparer, ReplicasService};
+use crate::replicas::compare::{self, ReplicasService};
 use crate::replicas::directory::KeyspaceDirectory;
 use crate::replicas::dormant::{self, Positions};
 use crate::replicas::purges;
@@ -104,16 +103,8 @@ pub enum End {
 /// A store whose node is running.
 #[derive(Debug)]
 pub struct Runtime {
-    /// The node.
-    pub node: Node,
-    /// The key-value engine.
-    pub engine: Engine,
-    /// This store's copy of the registry.
-    pub registry: watch::Receiver<Arc<Registry>>,
-    /// The open keyspaces.
-    pub directory: Arc<KeyspaceDirectory>,
-    /// The log's header, which names the store and its cluster.
-    pub header: Header,
+    /// This store.
+    pub store: StoreHandle,
     /// The record that the store announces to the registry.
     pub own: StoreRecord,
     /// The background tasks.
@@ -182,12 +173,11 @@ impl Runtime {
             ..StoreRecord::default()
         };
         let address_book = Arc::new(AddressBook::new(&settings.dial, &settings.initial_cluster));
-        let directory = Arc::new(KeyspaceDirectory::default());
+        let directory = Arc::default();
+        let store = StoreHandle::new(Components { node, engine, registry, directory, header });
+        let node = &store.node;
         let reconciler = Reconciler {
-            node: node.clone(),
-            engine: engine.clone(),
-            directory: Arc::clone(&directory),
-            registry: registry.clone(),
+            store: store.clone(),
             own: own.clone(),
             whereabouts: Arc::clone(&address_book),
             advertised: node.advertised(),
@@ -200,47 +190,46 @@ impl Runtime {
         // and backs off.
         reconciler.dial(&known);
         let this = Self {
-            positions: Positions::new(node.clone(), registry.clone(), header.cluster),
+            positions: Positions::new(store.clone()),
             surveyor: Surveyor {
                 node: node.clone(),
-                cluster: header.cluster,
+                cluster: store.header.cluster,
                 followed: reconciler.followed.recovery.clone(),
             },
             downtime: Downtime::new(settings.rebuild_after),
             awaited: AwaitedPeers::default(),
             tasks: Tasks::new(stop.clone()),
             data_dir: dir.path,
-            node,
-            engine,
-            registry,
-            directory,
-            header,
+            store,
             own,
             stop,
             settings,
         };
         this.background(enforce_version);
         this.background(this.positions.clone().send_to_all());
-        let (node, registry) = (this.node.clone(), this.registry.clone());
-        this.background(alternate_addresses(node, registry, this.node.advertised(), address_book));
+        let (node, registry) = (this.store.node.clone(), this.store.registry.clone());
+        this.background(alternate_addresses(node, registry, this.store.node.advertised(), address_book));
         let others = this.handshake_peers(&known, granted.as_ref());
-        let joins_as =
-            granted.map(|granted| ReplicaId { store: this.header.store, number: granted.replica_number });
+        let joins_as = granted
+            .map(|granted| ReplicaId { store: this.store.header.store, number: granted.replica_number });
         Ok((this, Pending { reconciler, machine, registry_lost, known, others, joins_as }))
     }
 
     /// Starts looking for stores that the local registry does not list. A new directory founds its cluster only after
     /// each of `peers` has asked to join, and no store of an existing cluster has dialled it for `founding_delay`.
     pub fn discover_peers(&self, founding_delay: Duration, peers: &[String]) {
-        self.node.set_founding_delay(founding_delay);
-        if awaits_introduction(self.node.log()) {
+        self.store.node.set_founding_delay(founding_delay);
+        if awaits_introduction(self.store.node.log()) {
             self.awaited.set(peers);
         }
         let dial = self.settings.dial.clone();
-        self.background(self.node.clone().discover_peers(self.registry.clone(), move |name, advertised| {
-            let address = dial.get(name).cloned().or_else(|| advertised.parse().ok())?;
-            (!address.is_unspecified()).then(|| address.to_string())
-        }));
+        self.background(self.store.node.clone().discover_peers(
+            self.store.registry.clone(),
+            move |name, advertised| {
+                let address = dial.get(name).cloned().or_else(|| advertised.parse().ok())?;
+                (!address.is_unspecified()).then(|| address.to_string())
+            },
+        ));
     }
 
     /// Spawns a task that is cancelled at shutdown.
@@ -261,7 +250,7 @@ impl Runtime {
             let is_there = |s: &&StoreRecord| {
                 s.store != self.own.store
                     && s.state() != StoreState::Reserved
-                    && !self.node.is_removed(s.id())
+                    && !self.store.node.is_removed(s.id())
             };
             return known.stores.values().filter(is_there).map(|s| (s.id(), s.name.clone())).collect();
         };
@@ -270,20 +259,19 @@ impl Runtime {
         for peer in &granted.stores {
             let dialled = self.settings.dial.get(&peer.name);
             let address = dialled.map_or_else(|| peer.peer_address.clone(), ToString::to_string);
-            self.node.transport().set_peer(StoreId(peer.store), address);
+            self.store.node.transport().set_peer(StoreId(peer.store), address);
         }
         granted.stores.iter().map(|peer| (StoreId(peer.store), peer.name.clone())).collect()
     }
 
-    /// Returns the services of the peer listener. `secure` adds TLS settings and an audit log to the one that admits
-    /// new stores.
-    pub fn peer_routes(&self, secure: impl FnOnce(MembershipService) -> MembershipService) -> Routes {
-        let (node, cluster) = (&self.node, self.header.cluster);
-        let membership = MembershipService::new(node.clone(), self.registry.clone(), cluster);
+    /// Returns the services of the peer listener.
+    pub fn peer_routes(&self, joins: JoinRules) -> Routes {
         let membership =
-            secure(membership.replacing(self.downtime.clone()).reporting_to(self.awaited.clone()));
-        let replicas = ReplicasService::new(node.clone(), self.engine.clone(), cluster);
-        node.transport()
+            MembershipService::new(self.store.clone(), joins, self.downtime.clone(), self.awaited.clone());
+        let replicas = ReplicasService::new(self.store.clone());
+        self.store
+            .node
+            .transport()
             .peer_routes()
             .add_service(MembershipServer::new(membership).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(ReplicasServer::new(replicas).max_decoding_message_size(JOIN_BYTES_MAX))
@@ -298,11 +286,17 @@ impl Runtime {
         stats: Arc<MaintenanceStats>,
     ) -> EtcdServices<NodeConsensus> {
         let (shared, Settings { limits, retention, .. }) = (Arc::new(consensus.clone()), &self.settings);
-        let engine = self.engine.clone();
+        let engine = self.store.engine.clone();
         self.background(async move { engine.fence_gate().detect_pauses().await });
-        self.background(pontoon_kv::expire_leases(self.engine.clone(), Arc::clone(&shared)));
-        self.background(pontoon_kv::run_maintenance(self.engine.clone(), shared, *limits, *retention, stats));
-        EtcdServices::new(consensus, Arc::<KeyspaceDirectory>::clone(&self.directory), *limits)
+        self.background(pontoon_kv::expire_leases(self.store.engine.clone(), Arc::clone(&shared)));
+        self.background(pontoon_kv::run_maintenance(
+            self.store.engine.clone(),
+            shared,
+            *limits,
+            *retention,
+            stats,
+        ));
+        EtcdServices::new(consensus, Arc::<KeyspaceDirectory>::clone(&self.store.directory), *limits)
     }
 
     /// Completes the handshake with the peers and calls `on_handshake`. Then opens the replicas, and starts the tasks
@@ -317,24 +311,24 @@ impl Runtime {
     ) -> BoxFuture<'a, anyhow::Result<()>> {
         let Pending { mut reconciler, machine, registry_lost, known, others, joins_as } = pending;
         async move {
-            self.awaited.wait(&self.node, self.settings.transport.tls.as_ref()).await;
+            self.awaited.wait(&self.store.node, self.settings.transport.tls.as_ref()).await;
             // The handshake lets the peers reject a wiped, rolled-back or cloned data directory
             // (`pontoon_node::lineage`), so no replica may vote or acknowledge entries before it.
-            self.node.handshake(&others).await?;
+            self.store.node.handshake(&others).await?;
             on_handshake();
-            open_meta(&self.node, &known, joins_as, machine).await?;
+            open_meta(&self.store.node, &known, joins_as, machine).await?;
             if registry_lost {
-                states::fetch_registry(&self.node).await;
+                states::fetch_registry(&self.store.node).await;
             }
             if joins_as.is_some() {
                 // A joining store's registry starts in the cluster's initial state. Wait until it has caught up, so
                 // that the store does not open or destroy replicas based on stale metadata.
                 pontoon_platform::select! {
                     () = self.until_member() => {}
-                    () = until_leading_meta(&self.node) => {}
+                    () = until_leading_meta(&self.store.node) => {}
                 }
             } else {
-                let known = Arc::clone(&self.registry.borrow());
+                let known = self.store.registry();
                 reconciler.open_groups(&known).await;
             }
             self.start_replica_tasks(reconciler);
@@ -344,39 +338,26 @@ impl Runtime {
     }
 
     fn start_replica_tasks(&self, reconciler: Reconciler) {
-        let Self { node, engine, registry, settings, stop, .. } = self;
-        let cluster = self.header.cluster;
-        let repairer = Repairer {
-            node: node.clone(),
-            engine: engine.clone(),
-            registry: registry.clone(),
-            directory: Arc::clone(&self.directory),
-            cluster,
-            scrub_interval: settings.scrub_interval,
-        };
-        self.background(repairer.run());
-        let directory = Arc::clone(&self.directory);
-        let enforcer = AccessEnforcer { node: node.clone(), registry: registry.clone(), directory };
+        let Self { store, settings, stop, .. } = self;
+        let Components { node, engine, registry, .. } = &**store;
+        self.background(Repairer { store: store.clone(), scrub_interval: settings.scrub_interval }.run());
+        let enforcer = AccessEnforcer { store: store.clone() };
         self.background(enforcer.clone().confirm_revisions());
         self.background(enforcer.order_changes());
         self.background(self.surveyor.clone().complete_recoveries(registry.clone()));
-        let members = Members { node: node.clone(), registry: registry.clone() };
+        let members = Members { store: store.clone() };
         self.spawn(self.tasks.lasting(reconciler.run(stop.clone())));
-        self.spawn(self.tasks.lasting(members.run_with(self.downtime.clone(), stop.clone())));
+        self.spawn(self.tasks.lasting(members.run(self.downtime.clone(), stop.clone())));
         let reporter = SiteReporter {
-            node: node.clone(),
-            engine: engine.clone(),
-            registry: registry.clone(),
+            store: store.clone(),
             data_dir: self.data_dir.clone(),
             site: settings.site.clone(),
         };
         self.background(reporter.run());
         self.background(pontoon_node::internal::finalize_oldest_version(node.clone(), registry.clone()));
         self.background(crate::maintenance::expire_permits(node.clone(), registry.clone()));
-        let comparer =
-            Comparer { node: node.clone(), engine: engine.clone(), registry: registry.clone(), cluster };
-        self.spawn(comparer.run(stop.clone()));
-        self.background(purges::erase_deleted(node.clone(), engine.clone(), registry.clone()));
+        self.spawn(compare::run(store.clone(), stop.clone()));
+        self.background(purges::erase_deleted(store.clone()));
         self.background(purges::delete_lost_log(self.data_dir.clone(), registry.clone()));
         self.background(states::monitor_engine(engine.clone(), node.clone()));
     }
@@ -386,7 +367,7 @@ impl Runtime {
         let is_member = |registry: &Arc<Registry>| {
             registry.stores.get(&self.own.store).is_some_and(|s| s.state() != StoreState::Joining)
         };
-        let mut registry = self.registry.clone();
+        let mut registry = self.store.registry.clone();
         while !is_member(&registry.borrow_and_update()) {
             if in_order(registry.changed()).await.is_err() {
                 // The meta group has stopped. The store is stopping too, so wait until this future is dropped.
@@ -399,9 +380,9 @@ impl Runtime {
     pub async fn until_end(&self) -> End {
         tokio::select! {
             biased;
-            fenced = self.node.fenced() => End::Fenced(fenced),
+            fenced = self.store.node.fenced() => End::Fenced(fenced),
             () = self.stop.cancelled() => End::Signal,
-            reason = fatal_errors::until_failed(&self.node, &self.engine, &self.tasks) => End::Failed(reason),
+            reason = fatal_errors::until_failed(&self.store.node, &self.store.engine, &self.tasks) => End::Failed(reason),
         }
     }
 
@@ -411,7 +392,8 @@ impl Runtime {
     /// # Errors
     /// The engine panics while it closes.
     pub async fn stop(self, end: &End, peer_server: impl Send) -> anyhow::Result<()> {
-        let Self { node, engine, directory, tasks, stop, .. } = self;
+        let Self { store, tasks, stop, positions, .. } = self;
+        let node = store.node.clone();
         match end {
             End::Signal => shutdown::hand_over(&node).await,
             // The connections of a fenced store are already down, so it cannot transfer leaderships.
@@ -427,10 +409,10 @@ impl Runtime {
             drop(peer_server);
             spawn_blocking(move || {
                 // A task that has outlasted the drain may hold the engine until the process exits. It is then never closed.
-                if let Err(error) = engine.checkpoint() {
+                if let Err(error) = store.engine.checkpoint() {
                     tracing::warn!(%error, "cannot write a last checkpoint; the next start replays the log");
                 }
-                drop((directory, engine));
+                drop((positions, store));
             })
             .await
         };

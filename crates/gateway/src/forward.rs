@@ -32,18 +32,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Request, Response};
-use pontoon_cluster::{KeyspaceDirectory, dormant};
+use pontoon_cluster::StoreHandle;
+use pontoon_cluster::dormant;
 use pontoon_http2::internal::EncodedHead;
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, with_name};
 use pontoon_kv::{FastPathResponse, outcome};
+use pontoon_node::Need;
 use pontoon_node::internal::{
     Candidate, Condition, has_stopped_rpc, health_changes, is_alert, ranked_stores, replica_health,
 };
-use pontoon_node::meta::Registry;
-use pontoon_node::{Need, Node};
 use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -82,9 +81,7 @@ pub(crate) struct Forwarder(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    node: Node,
-    directory: Arc<KeyspaceDirectory>,
-    registry: watch::Receiver<Arc<Registry>>,
+    store: StoreHandle,
     stages: Stages,
     lookups: KeyspaceLookup,
     dispatcher: Dispatcher,
@@ -95,28 +92,16 @@ struct Shared {
 
 impl Forwarder {
     pub(crate) fn new(
-        node: Node,
-        directory: Arc<KeyspaceDirectory>,
-        registry: watch::Receiver<Arc<Registry>>,
+        store: StoreHandle,
         stages: Stages,
         channels: Channels,
         pools: Arc<Pools>,
         receiving: ReceivingLayer,
     ) -> Self {
-        let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
+        let lookups = KeyspaceLookup::new(store.clone());
         let limiter = DistributedLimiter::default();
-        let dispatcher = Dispatcher { node: node.clone(), channels, pools: Arc::clone(&pools) };
-        Self(Arc::new(Shared {
-            node,
-            directory,
-            registry,
-            stages,
-            lookups,
-            dispatcher,
-            limiter,
-            pools,
-            receiving,
-        }))
+        let dispatcher = Dispatcher { node: store.node.clone(), channels, pools: Arc::clone(&pools) };
+        Self(Arc::new(Shared { store, stages, lookups, dispatcher, limiter, pools, receiving }))
     }
 
     /// Returns the stores that serve forwarded calls now.
@@ -125,15 +110,14 @@ impl Forwarder {
     }
 
     /// Runs distributed rate limiting for this store's keyspaces until the future is dropped.
-    pub(crate) fn run_distributed_limits(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn run_distributed_limits(&self) -> BoxFuture<'static, ()> {
         let shared = &self.0;
         let poller = DemandPoller {
-            own: shared.node.store(),
-            registry: shared.registry.clone(),
+            store: shared.store.clone(),
             channels: shared.dispatcher.channels.clone(),
             relay: shared.dispatcher.channels.clone().into(),
         };
-        shared.limiter.clone().run(poller)
+        Box::pin(shared.limiter.clone().run(poller))
     }
 
     /// Returns the account of the running request.
@@ -221,7 +205,7 @@ impl Forwarder {
         };
         let outdone = async {
             // A call at a store without any sign of trouble needs no timer.
-            let (node, mut cut_off_since) = (&self.0.node, None);
+            let (node, mut cut_off_since) = (&self.0.store.node, None);
             let mut changes = health_changes(node, node.store());
             if !is_alert(node) {
                 let _ = in_order(changes.changed()).await;
@@ -325,13 +309,13 @@ impl Shared {
                 return unknown(name);
             }
             let upstream = |stores| Route::Remote(Upstream { name: name.to_owned(), stores });
-            if let Some(keyspace) = self.directory.find(name) {
-                let is_movable = is_alert(&self.node) && is_movable(request);
+            if let Some(keyspace) = self.store.directory.find(name) {
+                let is_movable = is_alert(&self.store.node) && is_movable(request);
                 let better =
                     is_movable.then(|| self.better_than_local(request, name, connection())).flatten();
                 return better.map_or(Route::Local(Some(FoundKeyspace(keyspace))), upstream);
             }
-            if self.directory.elsewhere(name).is_none() {
+            if self.store.directory.elsewhere(name).is_none() {
                 return unknown(name);
             }
             if hops(request.headers()) >= HOPS_MAX {
@@ -365,9 +349,9 @@ impl Shared {
     /// Requests that a keyspace be opened with priority, if it belongs on this store.
     fn ask_for(&self, name: &str) {
         if let Some(group) = self.group_named(name)
-            && !self.node.wake(group, Need::Now)
+            && !self.store.node.wake(group, Need::Now)
         {
-            self.directory.ask_for(group);
+            self.store.directory.ask_for(group);
         }
     }
 
@@ -384,14 +368,14 @@ impl Shared {
     }
 
     fn group_named(&self, name: &str) -> Option<GroupId> {
-        self.registry.borrow().names.get(name).copied().map(GroupId)
+        self.store.registry.borrow().names.get(name).copied().map(GroupId)
     }
 
     /// Routes a request whose keyspace is unknown or not open on this store. If the keyspace exists, waits until it can be
     /// routed.
     async fn route_after_lookup(&self, request: &Request<()>, name: &str) -> Route {
         // Subscribe before the lookup, so that no change of the keyspace directory is missed.
-        let mut changes = self.directory.changes();
+        let mut changes = self.store.directory.changes();
         let is_hidden = request.extensions().get::<HiddenKeyspace>().is_some();
         match self.lookups.exists(name, is_hidden).await {
             // The keyspace does not exist. The local service returns that error to the client.
@@ -404,7 +388,7 @@ impl Shared {
         if methods::of(request).api != Api::Keys
             && let Some(group) = self.group_named(name)
         {
-            dormant::awake(&self.node, &self.directory, group).await;
+            dormant::awake(&self.store.node, &self.store.directory, group).await;
         }
         let settled = async {
             loop {
@@ -424,15 +408,15 @@ impl Shared {
 
     /// Returns the other stores for a request to the keyspace `name`, best first.
     fn ranked<B>(&self, request: &Request<B>, name: &str, connection: u64) -> Vec<Candidate> {
-        let (registry, may_detour) = (Arc::clone(&self.registry.borrow()), hops(request.headers()) == 0);
-        let ranked = |group| ranked_stores(&self.node, &registry, group, connection, may_detour);
+        let (registry, may_detour) = (self.store.registry(), hops(request.headers()) == 0);
+        let ranked = |group| ranked_stores(&self.store.node, &registry, group, connection, may_detour);
         registry.group_named(name).map(ranked).unwrap_or_default()
     }
 
     /// Returns whether this store reaches no quorum of the keyspace `name`.
     fn is_cut_off(&self, name: &str) -> bool {
-        let condition = |group| replica_health(&self.node, group, self.node.store()).condition;
-        self.registry.borrow().group_named(name).map(condition) == Some(Condition::CutOff)
+        let condition = |group| replica_health(&self.store.node, group, self.store.node.store()).condition;
+        self.store.registry.borrow().group_named(name).map(condition) == Some(Condition::CutOff)
     }
 
     /// Returns the other stores for a request, if the local replica cannot serve and the first of them is better off.
@@ -442,9 +426,13 @@ impl Shared {
         name: &str,
         connection: u64,
     ) -> Option<Vec<StoreId>> {
-        let own = replica_health(&self.node, self.registry.borrow().group_named(name)?, self.node.store());
+        let own = replica_health(
+            &self.store.node,
+            self.store.registry.borrow().group_named(name)?,
+            self.store.node.store(),
+        );
         if own.condition == Condition::Serving
-            || has_stopped_rpc(&self.node)
+            || has_stopped_rpc(&self.store.node)
             || !self.dispatcher.channels.has_tunnels()
         {
             return None;

@@ -11,8 +11,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
-use pontoon_cluster::KeyspaceDirectory;
-use pontoon_cluster::dormant::Positions;
 use pontoon_cluster::placement::CatchUp;
 use pontoon_kv::{ETCD_VERSION, Engine, MaintenanceStats};
 use pontoon_node::Node;
@@ -69,54 +67,30 @@ const STREAMS_MAX: u32 = 16;
 /// Returns the HTTP endpoints of one store. `lost_lines` counts the log lines that could not be written to stdout or stderr.
 pub fn routes(
     measured: Measured,
-    directory: Arc<KeyspaceDirectory>,
     upkeep: Arc<MaintenanceStats>,
     stages: Stages,
     files: Files,
     exposure: Exposure,
     lost_lines: fn() -> u64,
 ) -> Router {
-    let (node, engine) = (measured.node.clone(), measured.engine.clone());
+    let store = measured.store.clone();
+    let (node, engine) = (store.node.clone(), store.engine.clone());
     let mut metrics = Registry::default();
     metrics.register_collector(Box::new(ProcessMetrics { files, lost_lines }));
     metrics.register_collector(Box::new(process::ProcessUsage));
     metrics.register_collector(Box::new(process::BuildMetric));
     metrics.register_collector(Box::new(calls::CallMetrics(Arc::clone(&measured.requests.calls))));
-    let registry = measured.registry.clone();
-    let cluster = node.log().header().map_or(0, |header| header.cluster);
-    let positions = Positions::new(node.clone(), registry.clone(), cluster);
-    let probes = probes::Probes {
-        catch_up: CatchUp::new(node.clone(), exposure.registry()).with_dormant(positions),
-        node: node.clone(),
-        engine: engine.clone(),
-        registry,
-        stages,
-    };
+    let probes = probes::Probes { catch_up: CatchUp::new(store.clone()), store: store.clone(), stages };
     let mut accounts = Registry::with_prefix("pontoon");
-    accounts.register_collector(Box::new(tenants::TenantMetrics {
-        engine: engine.clone(),
-        directory: Arc::clone(&directory),
-        registry: exposure.registry(),
-    }));
+    accounts.register_collector(Box::new(tenants::TenantMetrics { store: store.clone() }));
     let ours = metrics.sub_registry_with_prefix("pontoon");
     ours.register_collector(Box::new(KeyspaceMetrics { engine: engine.clone(), upkeep }));
-    ours.register_collector(Box::new(LimitMetrics {
-        engine: engine.clone(),
-        directory: Arc::clone(&directory),
-        registry: exposure.registry(),
-    }));
-    ours.register_collector(Box::new(SpaceMetrics {
-        engine: engine.clone(),
-        directory,
-        registry: exposure.registry(),
-    }));
+    ours.register_collector(Box::new(LimitMetrics { store: store.clone() }));
+    ours.register_collector(Box::new(SpaceMetrics { store: store.clone() }));
     ours.register_collector(Box::new(damage::DamageMetrics { node: node.clone(), engine: engine.clone() }));
-    ours.register_collector(Box::new(ReplicationMetrics {
-        node: node.clone(),
-        registry: exposure.registry(),
-    }));
+    ours.register_collector(Box::new(ReplicationMetrics { store: store.clone() }));
     let outcomes = Arc::clone(&measured.requests.calls.outcomes);
-    ours.register_collector(Box::new(failures::FailureMetrics { outcomes, registry: exposure.registry() }));
+    ours.register_collector(Box::new(failures::FailureMetrics { outcomes, store }));
     ours.register_collector(Box::new(NodeMetrics(node.clone())));
     ours.register_collector(Box::new(exposure.expiry_metrics()));
     ours.register_collector(Box::new(AdminMetrics(exposure)));
@@ -138,19 +112,8 @@ pub fn routes(
 }
 
 /// Serves `routes` on a separate port until `stop`. As on the client port, requests carry a
-/// [`ConnectionInfo`](pontoon_tls::ConnectionInfo).
-pub fn serve(
-    listener: TcpListener,
-    tls: Option<ServerTls>,
-    places: Arc<ConnectionLimit>,
-    routes: Router,
-    stop: CancellationToken,
-) -> BoxFuture<'static, ()> {
-    serve_within(Arc::default(), listener, tls, places, routes, stop)
-}
-
-/// Like [`serve`], and charges the requests' memory to `pools`.
-pub(crate) fn serve_within(
+/// [`ConnectionInfo`](pontoon_tls::ConnectionInfo). Their memory is charged to `pools`.
+pub(crate) fn serve(
     pools: Arc<Pools>,
     listener: TcpListener,
     tls: Option<ServerTls>,

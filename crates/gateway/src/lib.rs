@@ -33,7 +33,7 @@ pub use access::audit::{Audited, Auditor, Record};
 pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
 pub use access::callers::Caller;
 pub use access::default_keyspace::DefaultKeyspace;
-pub use access::exposure::Exposure;
+pub use access::exposure::{ExposedPorts, Exposure};
 pub use access::without_admin::WithoutAdmin;
 pub use forward::channels::StoreChannel;
 pub use forward::relay::Relay;
@@ -41,7 +41,7 @@ pub use forward::relay::Relay;
 pub use json::fuzzing::exercise as exercise_json;
 pub use listener::connections::serve_peers;
 pub use listener::server::{
-    CONSOLE_PROXY_HEADER, ClientServer, ClientServices, InternalKv, Listener, ListenerConfig,
+    CONSOLE_PROXY_HEADER, ClientServer, ClientServices, ClientSettings, InternalKv, Listener, ListenerConfig,
 };
 pub use listener::stage::{Stages, StartupStage};
 pub use listener::tunnels::Tunnels;

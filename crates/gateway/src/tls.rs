@@ -56,19 +56,11 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads all certificate, key and CA files.
+    /// Reads all certificate, key and CA files. The listeners and dialers allow only the versions and cipher suites of `policy`.
     ///
     /// # Errors
     /// A file is unusable. The error names it.
-    pub fn load(config: &TlsConfig) -> Result<Self, UsageError> {
-        Self::load_with(config, &TlsPolicy::default())
-    }
-
-    /// Like [`Self::load`], for listeners and dialers that allow only the versions and cipher suites of `policy`.
-    ///
-    /// # Errors
-    /// A file is unusable. The error names it.
-    pub fn load_with(config: &TlsConfig, policy: &TlsPolicy) -> Result<Self, UsageError> {
+    pub fn load(config: &TlsConfig, policy: &TlsPolicy) -> Result<Self, UsageError> {
         let unusable =
             |error: TlsError| UsageError::new(format!("TLS: {}", one_line(&anyhow::Error::new(error))));
         let load = |side: &TlsFiles, asks_for_certificates: bool| {

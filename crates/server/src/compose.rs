@@ -1,5 +1,5 @@
-//! Turns a validated `Config` into a running store: the listeners, the gateway and the admin API around
-//! `pontoon_cluster::runtime`.
+//! Turns a validated `Config` into a running store: its sockets, threads and signals around the services of
+//! `pontoon_assembly`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -7,31 +7,22 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::Router;
-use pontoon_admin::{AdminService, HealthFacts};
-use pontoon_archive::{Archivist, StandbyTask};
+use pontoon_assembly::{Assembly, Backup, Process, Services, assemble};
 use pontoon_cli::{outlet, telemetry};
 use pontoon_cluster::data_dir::mark_gone;
 use pontoon_cluster::internal::Starts;
 use pontoon_cluster::runtime::{End, Opened, Pending, Runtime, Settings};
-use pontoon_cluster::{NodeConsensus, Schemes, now_ms, random_u64, restart, shutdown};
-use pontoon_console::{Console, ListenerExposure, Options, Parts, ReportService};
+use pontoon_cluster::{now_ms, random_u64, restart, shutdown};
+use pontoon_console::{Console, ListenerExposure, Options, Parts};
 use pontoon_gateway::files::Files;
-use pontoon_gateway::health::{Measured, MetricsPage};
-use pontoon_gateway::recent::RecentStats;
-use pontoon_gateway::{
-    AuditLog, AuditLogWriter, ClientServer, ClientServices, DefaultKeyspace, Exposure, FairQueue,
-    ListenerConfig, Relay, RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, WithoutAdmin, health,
-};
-use pontoon_kv::MaintenanceStats;
+use pontoon_gateway::{ClientSettings, ListenerConfig, Relay, StartupStage, Tls, Traces, Tunnels};
 use pontoon_node::lineage::{Fenced, LineageError, awaits_introduction};
-use pontoon_node::meta::{AUDIT_NAME, Registry, StoreRecord, StoreState};
+use pontoon_node::meta::{Registry, StoreRecord, StoreState};
 use pontoon_node::{DriverStep, NodeConfig, StartError};
-use pontoon_proto::v1::console_server::ConsoleServer;
 use pontoon_storage::Header;
 use pontoon_tls::ServerTls;
 use pontoon_transport::TransportConfig;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
@@ -84,13 +75,7 @@ pub(crate) async fn serve(mut config: Config) -> anyhow::Result<()> {
 struct RunningStore {
     config: Config,
     runtime: Runtime,
-    progress: watch::Sender<StartupStage>,
-    stages: Stages,
-    exposure: Exposure,
-    default_keyspace: DefaultKeyspace,
-    without_admin: Arc<WithoutAdmin>,
-    starts: Starts,
-    audit_log: Arc<AuditLog>,
+    services: Services,
     peers: PeerServer,
 }
 
@@ -100,190 +85,55 @@ impl RunningStore {
         config: Config,
         (opened, starts): (Opened, Starts),
         listeners: Listeners,
-        mut tls: Tls,
+        tls: Tls,
         files: Files,
         (signal, stop): (CancellationToken, CancellationToken),
     ) -> anyhow::Result<(Self, Pending)> {
         let (runtime, pending) = start_runtime(&config, opened, &tls, stop)?;
-        let (audit_log, writer) = AuditLog::begin(
-            config.audit_log.clone(),
-            |line| outlet::stdout().line(line),
-            runtime.header.name.clone(),
-            runtime.node.clone(),
-            runtime.registry.clone(),
-        );
-        let transport = runtime.node.transport();
-        tls.stores = tls.stores.through(transport.clone());
-        let (registry, directory) = (runtime.registry.clone(), Arc::clone(&runtime.directory));
-        let default_keyspace =
-            DefaultKeyspace::new(runtime.node.clone(), registry, directory, tls.stores.clone());
-        let without_admin = Arc::new(WithoutAdmin::new(
-            default_keyspace.clone(),
-            config.access.insecure,
-            config.tls.client_auth,
-            [&config.peers[..], &config.rejoin].concat(),
-        ));
-        let routes = runtime.peer_routes(|membership| {
-            membership
-                .with_tls(tls.peers.clone(), tls.clients.clone())
-                .without_admin(Arc::<WithoutAdmin>::clone(&without_admin))
-                .audited_by(Arc::<AuditLog>::clone(&audit_log))
-        });
+        let metrics_tls = listeners.metrics_tls;
+        let settings =
+            service_settings(&config, &runtime, (tls.clone(), metrics_tls.clone()), files.clone(), starts)?;
+        let Assembly { services, peer_routes, backup } = assemble(&runtime, settings);
+        services.observe(&runtime);
+        if let Some((archive, backup)) = config.archive.as_ref().zip(backup) {
+            runtime.background(key_file::watch(archive.key_file.clone(), archive.bucket.clone()));
+            let backup = side_runtime::spawn("backup", backup, runtime.stop.clone());
+            runtime.spawn(backup.context("cannot start the thread of the continuous backup")?);
+        }
+        standby::follow(&config, &runtime, &services);
+
         let accepted =
             pontoon_tls::accept_within(listeners.peer, tls.peers.clone(), Arc::clone(&files.peers));
-        let (tunnels, accepted) = Tunnels::split(Box::pin(accepted), transport.clone());
-        let (progress, stages) = Stages::at_start();
-        let store = Self {
-            peers: PeerServer::start(routes, accepted, &runtime.tasks),
-            exposure: exposure::of(&config, &tls, runtime.registry.clone())
-                .with_metrics_tls(listeners.metrics_tls.clone()),
-            default_keyspace,
-            without_admin,
-            starts,
-            config,
-            runtime,
-            progress,
-            stages,
-            audit_log,
-        };
-        let pages = (listeners.metrics.map(|listener| (listener, listeners.metrics_tls)), listeners.console);
-        let server = store.serve_clients((listeners.clients, tunnels), pages, tls, files, writer)?;
-        let stop = store.runtime.stop.clone();
-        store.runtime.background(async move {
+        let (tunnels, accepted) = Tunnels::split(Box::pin(accepted), runtime.store.node.transport().clone());
+        services.serve_stores(&runtime, tunnels);
+        let (server, stop) = (services.server.clone(), runtime.stop.clone());
+        runtime.background(async move {
             signal.cancelled().await;
             server.drain().await;
             stop.cancel();
         });
+        let store = Self {
+            peers: PeerServer::start(peer_routes, accepted, &runtime.tasks),
+            config,
+            runtime,
+            services,
+        };
+        let metrics = listeners.metrics.map(|listener| (listener, metrics_tls));
+        store.serve_clients(listeners.clients, metrics, listeners.console, &tls, &files);
         Ok((store, pending))
     }
 
+    /// Serves the client listeners, and the separate listeners of the metrics and the console.
     fn serve_clients(
         &self,
-        (clients, tunnels): (Vec<ListenerConfig>, Tunnels),
-        (metrics, console): (Option<(TcpListener, Option<ServerTls>)>, Option<TcpListener>),
-        tls: Tls,
-        files: Files,
-        writer: AuditLogWriter,
-    ) -> anyhow::Result<ClientServer> {
-        let (runtime, config) = (&self.runtime, &self.config);
-        let (node, engine, directory) = (&runtime.node, &runtime.engine, Arc::clone(&runtime.directory));
-        let upkeep = Arc::new(MaintenanceStats::default());
-        let times = RequestTimes::with_fair_queue(FairQueue::new(config.fair_queueing)).billed_to(engine);
-        let lately = RecentStats::new(node.clone(), times.clone());
-        runtime.background(Arc::clone(&lately).watch_with(Arc::clone(&directory)));
-        let measured = Measured {
-            node: node.clone(),
-            engine: engine.clone(),
-            registry: runtime.registry.clone(),
-            requests: times.clone(),
-            lately: Arc::clone(&lately),
-            tls: tls.clone(),
-        };
-        let pages = health::routes(
-            measured,
-            Arc::clone(&directory),
-            Arc::clone(&upkeep),
-            self.stages.clone(),
-            files.clone(),
-            self.exposure.clone(),
-            outlet::lost,
-        );
-        let consensus = NodeConsensus::new(
-            node.clone(),
-            runtime.registry.clone(),
-            &runtime.header,
-            config.election_timeout,
-            Schemes { clients_encrypted: tls.clients.is_some(), peers_encrypted: tls.peers.is_some() },
-        )
-        .with_client_tls(tls.clients.clone())
-        .with_standby(config.standby.is_some());
-        let etcd = runtime.serve_keyspaces(consensus, upkeep);
-        let facts = HealthFacts::new(config.data_dir.clone(), config.limits, tls.clone(), lately)
-            .with_starts(self.starts.clone())
-            .with_audit_log(Arc::clone(&self.audit_log));
-        let admin = AdminService {
-            node: node.clone(),
-            engine: engine.clone(),
-            registry: runtime.registry.clone(),
-            directory: Arc::clone(&directory),
-            header: runtime.header.clone(),
-            peer_address: config.advertise_peer.to_string(),
-            client_address: config.advertise_client.to_string(),
-            dialer: tls.stores.clone(),
-            relay: Relay::new(runtime.registry.clone()),
-            sees_certificates: config.tls.client_auth,
-            exposure: self.exposure.clone(),
-            default_keyspace: self.default_keyspace.clone(),
-            files: files.clone(),
-            health: Arc::new(facts.describing(
-                config.settings(),
-                MetricsPage::of(pages.clone()),
-                outlet::recent_log,
-            )),
-            set_log_filter: telemetry::set_filter,
-        };
-        runtime.background(pontoon_admin::observe(admin.clone()));
-        if let Some(archive) = &config.archive {
-            let archivist = Archivist {
-                node: node.clone(),
-                engine: engine.clone(),
-                directory: Arc::clone(&directory),
-                registry: runtime.registry.clone(),
-                cluster: runtime.header.cluster,
-                bucket: archive.bucket.clone(),
-                keys: archive.keys.clone(),
-                keep: archive.keep,
-            };
-            runtime.background(key_file::watch(archive.key_file.clone(), archive.bucket.clone()));
-            // The backup hashes, compresses and encrypts objects of many megabytes.
-            let backup = archivist.run_in_cluster(archive.interval, standby::ask_health(admin.clone()));
-            let backup = side_runtime::spawn("backup", backup, runtime.stop.clone());
-            runtime.spawn(backup.context("cannot start the thread of the continuous backup")?);
-        }
-        let own = ReportService::new(node.clone(), engine.clone(), runtime.registry.clone(), config.limits);
-        runtime.background(own.watch(times.clone(), config.data_dir.join("log")));
-        let served = ClientServices {
-            node: node.clone(),
-            registry: runtime.registry.clone(),
-            directory,
-            stages: self.stages.clone(),
-            services: pontoon_admin::routes(admin.clone(), &etcd).add_service(ConsoleServer::new(own)),
-            etcd,
-            pages: pages.clone(),
-            places: files.clients,
-        };
-        let server = ClientServer::new(served, &tls).timed_by(times);
-        let server =
-            server.with_services(|routes, open| pontoon_admin::with_connections(routes, admin, open));
-        let server = server.admitting(config.memory.requests, config.memory.client_bytes);
-        let server = server.awaiting_first_admin(config.access.initial_admin.as_deref());
-        let server = server.without_admin(Arc::clone(&self.without_admin));
-        let server = server.allowing(config.access.cors.clone(), config.access.host_whitelist.clone());
-        let server = server.with_keyspace_metrics(config.keyspace_metrics.then_some(config.limits));
-        let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.audit_log));
-        runtime.background(writer.run(server.inside(AUDIT_NAME)));
-        if let Some(of) = config.standby.clone() {
-            runtime.background(key_file::watch(of.key_file, of.bucket.clone()));
-            let (registry, session) = (runtime.registry.clone(), standby::session(&server));
-            let task =
-                StandbyTask::new(node.clone(), engine.clone(), registry, session, of.bucket, of.history);
-            let default = self.default_keyspace.clone();
-            let (audit_log, admin, stop) =
-                (Arc::clone(&self.audit_log), config.access.initial_admin.clone(), runtime.stop.clone());
-            runtime.spawn(async move {
-                // A cluster that has the primary's admins would never add its own first one.
-                if let Some(name) = admin {
-                    stop.run_until_cancelled(audit_log.add_first_admin(&name, &default)).await;
-                }
-                task.run(stop.cancelled_owned()).await;
-            });
-        }
-        let page = self.console(&server, &tls);
-        let server = if config.no_console {
-            server
-        } else {
-            server.with_console(page.routes(ListenerExposure::AsClients))
-        };
+        clients: Vec<ListenerConfig>,
+        metrics: Option<(TcpListener, Option<ServerTls>)>,
+        console: Option<TcpListener>,
+        tls: &Tls,
+        files: &Files,
+    ) {
+        let Self { runtime, config, services: Services { server, pages, .. }, .. } = self;
+        let page = self.console();
         let serve = |listener, tls, pages| {
             let places = Arc::clone(&files.metrics);
             runtime.spawn(server.serve_pages(listener, tls, places, pages, runtime.stop.clone()));
@@ -295,38 +145,27 @@ impl RunningStore {
             let reloaders = metrics_tls.iter().map(ServerTls::reloader).collect();
             runtime.background(pontoon_tls::watch(reloaders, RELOAD_INTERVAL));
             let is_open = config.access.insecure || config.access.open_metrics;
-            let pages = if is_open { pages } else { server.checking_hosts(pages) };
+            let pages = if is_open { pages.clone() } else { server.checking_hosts(pages.clone()) };
             serve(listener, metrics_tls, pages.merge(console_routes));
         }
         if let Some(listener) = console {
             serve(listener, tls.clients.clone(), page.routes(ListenerExposure::AsClients));
         }
-        if let Some(delay) = config.placement.finalize_after.0 {
-            runtime.background(pontoon_cluster::upgrade::finalize_after(
-                node.clone(),
-                runtime.registry.clone(),
-                delay,
-            ));
-        }
-        runtime.background(tls.watch());
-        runtime.background(self.exposure.clone().log_token_expiry());
-        runtime.background(server.run_distributed_limits());
-        runtime.background(server.follow_health());
-        runtime.spawn(runtime.tasks.lasting(server.clone().serve_tunnels(tunnels, runtime.stop.clone())));
+        let proxied = (!config.no_console).then(|| page.routes(ListenerExposure::AsClients));
         for listener in clients {
-            runtime.spawn(runtime.tasks.lasting(server.clone().run(listener, runtime.stop.clone())));
+            let served = server.clone().run(listener, proxied.clone(), runtime.stop.clone());
+            runtime.spawn(runtime.tasks.lasting(served));
         }
-        Ok(server)
     }
 
     /// Builds the web console, which calls the API with its users' own permissions.
-    fn console(&self, server: &ClientServer, tls: &Tls) -> Console {
+    fn console(&self) -> Console {
         let config = &self.config;
         let advertised = [&config.advertise_client, &config.advertise_peer];
         let parts = Parts {
-            store: self.runtime.header.store.0,
-            service: server.in_process(),
-            dialer: tls.stores.clone(),
+            store: self.runtime.store.header.store.0,
+            service: self.services.server.in_process(),
+            dialer: self.services.admin.dialer.clone(),
             names: advertised
                 .into_iter()
                 .chain(&config.listen_console)
@@ -337,19 +176,10 @@ impl RunningStore {
         };
         let mut options = Options::default();
         options.cluster_name.clone_from(&config.cluster_name);
-        options.relay = Some(Relay::new(self.runtime.registry.clone()));
+        options.relay = Some(Relay::new(self.runtime.store.registry.clone()));
         options.ca_file = config.tls.clients.as_ref().map(|side| side.authority.clone());
         options.backup = config.archive.as_ref().map(|archive| archive.bucket.clone());
         Console::with_options(parts, options)
-    }
-
-    /// Starts exporting request traces to the `--otlp` collector, if one is configured.
-    fn traces(&self) -> anyhow::Result<Option<Traces>> {
-        let Some(collector) = &self.config.otlp else { return Ok(None) };
-        let (traces, exporter) =
-            Traces::start(collector, &self.runtime.header.name, random_u64()?).context("--otlp")?;
-        self.runtime.background(exporter);
-        Ok(Some(traces))
     }
 
     /// Participates in the cluster until the store stops.
@@ -374,28 +204,31 @@ impl RunningStore {
     async fn report_ready(&self, joins: bool) {
         if joins {
             self.runtime.until_member().await;
-        } else if awaits_introduction(self.runtime.node.log()) {
-            self.stages.reached(StartupStage::Opening, self.config.founding_delay).await;
+        } else if awaits_introduction(self.runtime.store.node.log()) {
+            self.services.stages.reached(StartupStage::Opening, self.config.founding_delay).await;
         }
-        let (_, met) =
-            tokio::join!(self.announced(), self.stages.reached(StartupStage::Opening, ANNOUNCE_TIMEOUT));
+        let (_, met) = tokio::join!(
+            self.announced(),
+            self.services.stages.reached(StartupStage::Opening, ANNOUNCE_TIMEOUT)
+        );
         if met {
             // Wait without a timeout for the replicas to open. That takes time in proportion to their number,
             // and does not depend on other stores.
-            self.stages.reached(StartupStage::Serving, Duration::MAX).await;
+            self.services.stages.reached(StartupStage::Serving, Duration::MAX).await;
         }
         if let Some(name) = &self.config.access.initial_admin {
-            self.audit_log.add_first_admin(name, &self.default_keyspace).await;
+            let admin = &self.services.admin;
+            admin.audit_log.add_first_admin(name, &admin.default_keyspace).await;
         }
-        for warning in self.exposure.warnings() {
+        for warning in self.services.admin.exposure.warnings() {
             tracing::warn!("{warning}");
         }
-        announce_ready(&self.runtime.header, &self.config);
+        announce_ready(&self.runtime.store.header, &self.config);
     }
 
     /// Completes the start-up handshake with the peers, and opens the replicas.
     async fn participate(&self, pending: Pending) -> anyhow::Result<()> {
-        let progress = &self.progress;
+        let progress = &self.services.progress;
         self.runtime.participate(pending, &|| _ = progress.send_replace(StartupStage::Opening)).await?;
         progress.send_replace(StartupStage::Serving);
         Ok(())
@@ -409,7 +242,7 @@ impl RunningStore {
             (&known.name, &known.peer_address, &known.client_address)
                 == (&own.name, &own.peer_address, &own.client_address)
         };
-        let mut registry = self.runtime.registry.clone();
+        let mut registry = self.runtime.store.registry.clone();
         let known = registry.wait_for(|registry| {
             registry.stores.get(&own.store).is_some_and(is_known)
                 && registry.sites.zone(own.store) == self.config.placement.zone.as_deref().unwrap_or_default()
@@ -423,19 +256,20 @@ impl RunningStore {
 
     /// Transfers leaderships, drains the requests in flight, and closes all components.
     async fn stop(self, end: End) -> anyhow::Result<()> {
-        let Self { config, runtime, peers, default_keyspace, without_admin, .. } = self;
+        let Self { config, runtime, peers, services } = self;
         // They refer to the keyspaces, which must be released before the engine closes.
-        drop((default_keyspace, without_admin));
-        let header = runtime.header.clone();
+        drop(services);
+        let header = runtime.store.header.clone();
         let leaving = runtime
+            .store
             .registry
             .borrow()
             .stores
             .get(&header.store.0)
             .is_some_and(|s| s.state() == StoreState::Leaving);
         let rejoin = if let End::Fenced(why) = &end {
-            let member = why.by.and_then(|store| runtime.node.transport().peer_address(store));
-            placement::begin_rejoin(&config, runtime.node.log(), member.as_deref())
+            let member = why.by.and_then(|store| runtime.store.node.transport().peer_address(store));
+            placement::begin_rejoin(&config, runtime.store.node.log(), member.as_deref())
         } else {
             None
         };
@@ -467,7 +301,7 @@ fn start_runtime(
         let why = Fenced { by: None, reason: reason.clone(), removed: *removed };
         placement::begin_rejoin(config, &log, None).unwrap_or_else(|| fenced(config, &header, &why))
     })?;
-    runtime.node.transport().set_snapshot_rate(config.snapshot_rate);
+    runtime.store.node.transport().set_snapshot_rate(config.snapshot_rate);
     runtime.discover_peers(config.founding_delay, &config.peers);
     Ok((runtime, pending))
 }
@@ -515,6 +349,62 @@ fn settings(config: &Config, header: &Header, registry: &Registry, tls: &Tls) ->
         rebuild_after: config.placement.rebuild_after.0,
         scrub_interval: config.placement.scrub_interval.0,
     }
+}
+
+/// Translates the flags for the assembly, and starts exporting request traces to the `--otlp` collector.
+fn service_settings(
+    config: &Config,
+    runtime: &Runtime,
+    (tls, metrics_tls): (Tls, Option<ServerTls>),
+    files: Files,
+    starts: Starts,
+) -> anyhow::Result<pontoon_assembly::Settings> {
+    let mut traces = None;
+    if let Some(collector) = &config.otlp {
+        let (started, exporter) =
+            Traces::start(collector, &runtime.store.header.name, random_u64()?).context("--otlp")?;
+        runtime.background(exporter);
+        traces = Some(started);
+    }
+    Ok(pontoon_assembly::Settings {
+        data_dir: config.data_dir.clone(),
+        limits: config.limits,
+        election_timeout: config.election_timeout,
+        is_standby: config.standby.is_some(),
+        finalize_after: config.placement.finalize_after.0,
+        tls,
+        has_tunnels: true,
+        ports: exposure::ports(config, metrics_tls),
+        is_insecure: config.access.insecure,
+        listed_peers: [&config.peers[..], &config.rejoin].concat(),
+        audit_lines: config.audit_log.clone(),
+        has_fair_queue: config.fair_queueing,
+        clients: ClientSettings {
+            places: Arc::clone(&files.clients),
+            requests_max: config.memory.requests,
+            pool_bytes: config.memory.client_bytes,
+            first_admin: config.access.initial_admin.clone(),
+            origins: config.access.cors.clone(),
+            hosts: config.access.host_whitelist.clone(),
+            keyspace_metrics: config.keyspace_metrics.then_some(config.limits),
+            traces,
+        },
+        files,
+        backup: config.archive.as_ref().map(|archive| Backup {
+            bucket: archive.bucket.clone(),
+            keys: archive.keys.clone(),
+            keep: archive.keep,
+            interval: archive.interval,
+        }),
+        process: Process {
+            settings: config.settings(),
+            starts,
+            stdout: |line| outlet::stdout().line(line),
+            lost_lines: outlet::lost,
+            recent_log: outlet::recent_log,
+            set_log_filter: telemetry::set_filter,
+        },
+    })
 }
 
 /// Prints the `ready` line on standard output, for scripts.

@@ -60,9 +60,9 @@ async fn takes_write(tenant: &Tenant) -> bool {
 }
 
 async fn registry_has_leader(cluster: &Cluster) -> bool {
-    let leaders = cluster.serving().into_iter().filter(|(_, services)| services.node.leads(META_GROUP));
+    let leaders = cluster.serving().into_iter().filter(|(_, services)| services.store.node.leads(META_GROUP));
     let Some((_, services)) = cluster.world().pick(leaders) else { return false };
-    timeout(PROBE_TIMEOUT, services.node.read_barrier(META_GROUP)).await.is_ok_and(|read| read.is_ok())
+    timeout(PROBE_TIMEOUT, services.store.node.read_barrier(META_GROUP)).await.is_ok_and(|read| read.is_ok())
 }
 
 /// Returns whether the keyspace, or else the registry, serves within [`OUTAGE_MAX`].

@@ -46,7 +46,7 @@ pub(crate) async fn restore_to_reported_time(tenant: &Tenant) {
         stores.retain(|_| world.chance(900));
         let report = |(process, services): &(Arc<Process>, Services)| StoreHealth {
             store: process.store.0,
-            backup_coverage: services.engine.works().details(),
+            backup_coverage: services.store.works().details(),
             ..StoreHealth::default()
         };
         let reports: Vec<_> = stores.iter().map(report).collect();

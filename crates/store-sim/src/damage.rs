@@ -252,7 +252,7 @@ pub(crate) async fn check_values(cluster: &Arc<Cluster>, operator: &Operator) ->
     // A store could rebuild a state from a log that is not compacted.
     for tenant in &tenants {
         let is_compacted = |services: &Services| {
-            services.node.log().group(tenant.group).is_some_and(|log| log.snapshot.index.0 > 0)
+            services.store.node.log().group(tenant.group).is_some_and(|log| log.snapshot.index.0 > 0)
         };
         let compact = || async {
             put_noise(tenant).await?;
@@ -295,11 +295,11 @@ pub(crate) async fn until_repaired(cluster: &Cluster) -> anyhow::Result<()> {
         for store in cluster.stores().into_iter().filter(|store| damaged.contains(store)) {
             let services = cluster.process(store).and_then(|process| process.services());
             let services = services.with_context(|| format!("store {store} does not serve"))?;
-            let (engine, lost) = (&services.engine, services.node.lost_states());
+            let (engine, lost) = (&services.store.engine, services.store.node.lost_states());
             let is_scrubbed =
                 engine.damage().last_scrub().is_some_and(|it| it.ended.elapsed() + it.took < began.elapsed());
             ensure!(is_scrubbed, "store {store} has not scrubbed its data");
-            let in_log = services.node.log_damage();
+            let in_log = services.store.node.log_damage();
             ensure!(in_log.is_empty(), "store {store} has not repaired {in_log:?}");
             ensure!(!engine.is_suspect(), "store {store} has not repaired {:?}", engine.damage().states());
             ensure!(

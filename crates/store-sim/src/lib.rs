@@ -59,7 +59,6 @@
 //! No zone fails during a procedure that changes the number of voters of the registry by two. While a store joins, the
 //! registry need not survive the loss of a zone.
 
-mod admin;
 mod availability;
 mod backup;
 mod bucket;

@@ -103,7 +103,7 @@ async fn serves_everywhere(tenant: &Tenant) -> anyhow::Result<()> {
         maintenance::hash(connection, revision)
             .await
             .with_context(|| format!("the hash of store {store}"))?;
-        let diverged = connection.services.node.diverged_groups();
+        let diverged = connection.services.store.node.diverged_groups();
         ensure!(diverged.is_empty(), "store {store} reports diverged replicas: {diverged:?}");
     }
     Ok(())

@@ -19,7 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) async fn discard_engines(cluster: Arc<Cluster>) {
     loop {
         sleep(POLL_INTERVAL).await;
-        for (process, _) in cluster.serving().iter().filter(|(_, services)| services.engine.is_suspect()) {
+        for (process, _) in
+            cluster.serving().iter().filter(|(_, services)| services.store.engine.is_suspect())
+        {
             lock(&cluster.site.discarding).insert(process.store);
             cluster.end(process.store, Exit::Process);
             cluster.start(process.store);

@@ -100,8 +100,10 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
         // The node may refuse the next two requests, which is not an error.
         Fault::LeaderTransfer => {
             for (_, services) in cluster.serving() {
-                for group in services.node.groups().into_iter().filter(|group| services.node.leads(*group)) {
-                    let _ = services.node.try_transfer_leadership(group, Some(store)).await;
+                for group in
+                    services.store.node.groups().into_iter().filter(|group| services.store.node.leads(*group))
+                {
+                    let _ = services.store.node.try_transfer_leadership(group, Some(store)).await;
                 }
             }
         }
@@ -109,9 +111,9 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
             let Some(services) = cluster.process(STATE_LOSS_STORE).and_then(|it| it.services()) else {
                 return;
             };
-            let keyspaces = services.node.groups().into_iter().filter(|group| *group != META_GROUP);
+            let keyspaces = services.store.node.groups().into_iter().filter(|group| *group != META_GROUP);
             if let Some(group) = world.pick(keyspaces) {
-                let _ = services.node.try_replace_state(group, "injected").await;
+                let _ = services.store.node.try_replace_state(group, "injected").await;
             }
         }
         _ => machines::inject(&*cluster, fault, store, duration).await,

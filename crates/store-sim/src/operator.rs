@@ -97,7 +97,7 @@ impl Operator {
     pub(crate) async fn change(&self, change: Change) -> MetaReply {
         loop {
             if let Some((process, services)) = self.cluster.world().pick(self.cluster.serving())
-                && let Ok(reply) = change_registry(&services.node, change.clone()).await
+                && let Ok(reply) = change_registry(&services.store.node, change.clone()).await
                 && process.life.is_alive()
             {
                 return reply;
@@ -165,7 +165,7 @@ impl Operator {
         let members: Vec<_> = members.map(|it| it.id()).filter(|store| !leaving.contains(store)).collect();
         if members.len() > REPLICAS
             && let Some(store) = world.pick(members)
-            && may_go(&registry, &observed(&services.node), store.0, true).is_ok()
+            && may_go(&registry, &observed(&services.store.node), store.0, true).is_ok()
         {
             self.remove_store(store, world.chance(300)).await;
         }

@@ -78,7 +78,8 @@ pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &Operator) -> anyhow
 }
 
 fn busy_stores(cluster: &Cluster) -> usize {
-    let loads = cluster.serving().into_iter().map(|(_, services)| services.node.log().background().load());
+    let loads =
+        cluster.serving().into_iter().map(|(_, services)| services.store.node.log().background().load());
     loads.filter(|load| *load == background::Load::Busy).count()
 }
 
@@ -199,7 +200,8 @@ async fn check_recovery(cluster: &Cluster, capacity: u64, steady: &Arc<Load>, qu
     require(cluster, "an overload ends by itself", has_recovered, detail);
 
     let have_caught_up = || {
-        let applied = |store| Some(cluster.process(store)?.services()?.node.progress(steady.group)?.1.0);
+        let applied =
+            |store| Some(cluster.process(store)?.services()?.store.node.progress(steady.group)?.1.0);
         let applied: Vec<_> = cluster.stores().into_iter().map(|store| applied(store).unwrap_or(0)).collect();
         applied.iter().all(|own| applied.iter().all(|other| own.abs_diff(*other) <= small))
     };

@@ -27,7 +27,8 @@ const TTL: Duration = Duration::from_secs(60);
 
 async fn own_report(services: Services) -> StoreHealth {
     let ready = timeout(READINESS_TIMEOUT, services.readiness.check_ready()).await;
-    let base = report(&services.node, &services.engine, &services.registry(), Path::new("log")).await;
+    let base =
+        report(&services.store.node, &services.store.engine, &services.registry(), Path::new("log")).await;
     StoreHealth { unready: !matches!(ready, Ok(Ok(()))), ..base }
 }
 
@@ -47,8 +48,8 @@ async fn is_permitted(cluster: &Cluster, store: StoreId) -> bool {
         ttl: TTL,
     };
     let acquire = async {
-        services.node.read_barrier(META_GROUP).await.ok()?;
-        acquire_permit(&services.node, &services.watched_registry(), request, health(cluster).boxed())
+        services.store.node.read_barrier(META_GROUP).await.ok()?;
+        acquire_permit(&services.store.node, &services.store.registry, request, health(cluster).boxed())
             .await
             .ok()
     };

@@ -26,10 +26,10 @@ pub(crate) async fn check(cluster: &Cluster, expected: &Expected) -> anyhow::Res
     }
     let registry = stores[0].registry();
     check_registry(&registry, expected, &cluster.stores())?;
-    let steps = plan(&registry, &observed(&stores[0].node));
+    let steps = plan(&registry, &observed(&stores[0].store.node));
     ensure!(steps.is_empty(), "the planner still wants {steps:?}");
     for services in &stores {
-        let store = services.node.store();
+        let store = services.store.node.store();
         check_store(&registry, services).await.with_context(|| format!("store {store}"))?;
     }
     Ok(())
@@ -53,7 +53,7 @@ fn check_registry(registry: &Registry, expected: &Expected, running: &[StoreId])
 }
 
 async fn check_store(registry: &Registry, services: &Services) -> anyhow::Result<()> {
-    let Services { node, engine, directory, .. } = services;
+    let pontoon_cluster::Components { node, engine, directory, .. } = &*services.store;
     ensure!(*services.registry() == *registry, "its registry differs");
     let placed: Vec<_> =
         registry.all_groups().filter_map(|group| Some((group, group.on(node.store().0)?.id()))).collect();

@@ -174,7 +174,7 @@ pub(crate) fn is_drained(cluster: &Cluster, store: StoreId) -> anyhow::Result<()
     let services = services.with_context(|| format!("store {store} does not serve"))?;
     let registry = services.registry();
     ensure!(registry.sites.is_draining(store.0), "store {store} does not know of its drain");
-    let left = movable_replicas(&registry, &observed(&services.node), store.0);
+    let left = movable_replicas(&registry, &observed(&services.store.node), store.0);
     ensure!(left == 0, "store {store} still has {left} replicas that can move");
     Ok(())
 }
@@ -182,7 +182,7 @@ pub(crate) fn is_drained(cluster: &Cluster, store: StoreId) -> anyhow::Result<()
 /// Applies the admin API's check of a removal.
 fn may_remove(cluster: &Cluster, store: StoreId) -> anyhow::Result<()> {
     let (_, services) = cluster.world().pick(cluster.serving()).context("no store serves")?;
-    Ok(may_go(&services.registry(), &observed(&services.node), store.0, false)?)
+    Ok(may_go(&services.registry(), &observed(&services.store.node), store.0, false)?)
 }
 
 async fn load(tenant: &Tenant, done: &CancellationToken) {

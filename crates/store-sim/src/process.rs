@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::site::{Site, client_address, store_name};
 use crate::startup::{FOUNDING_DELAY, Startup};
-use crate::store::{Services, serve_peers};
+use crate::store::Services;
 
 pub(crate) struct Process {
     site: Arc<Site>,
@@ -167,21 +167,17 @@ impl Process {
                 if peers.is_some() || site.profile.delays_founding { FOUNDING_DELAY } else { Duration::ZERO };
             runtime.discover_peers(delay, &peers.unwrap_or_default());
         }
-        if runtime.node.dormant_count() > 0 {
+        if runtime.store.node.dormant_count() > 0 {
             site.world.event("dormant keyspaces", format_args!("store {store}"));
         }
-        // A crashed process must not replace the listener of its successor.
-        let (peer_server, tunnels) = self.life.is_alive().then(|| serve_peers(&runtime, site)).unzip();
-        let services = Services::start(&runtime, site, &self.life, tunnels.flatten());
+        let (services, peer_server) = Services::start(&runtime, site, &self.life);
         let serve = async {
             runtime.participate(pending, &|| {}).await?;
-            if let Some(gateway) = &services.gateway {
-                gateway.begin_serving();
-            }
+            services.begin_serving();
             *lock(&self.services) = Some(services);
             anyhow::Ok(())
         };
-        let mut stopped_replicas = runtime.node.stopped_replicas();
+        let mut stopped_replicas = runtime.store.node.stopped_replicas();
         let has_failed =
             |groups: &BTreeSet<GroupId>| !groups.is_empty() && !lock(&site.damaged).contains(&store);
         let end = tokio::select! {

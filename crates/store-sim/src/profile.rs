@@ -78,7 +78,8 @@ pub(crate) struct Profile {
     pub(crate) discovers_peers: bool,
     /// Whether the first start has the founding delay. The start of a wiped store always has it.
     pub(crate) delays_founding: bool,
-    pub(crate) has_admin_api: bool,
+    /// Whether the stores raise the cluster version to the latest.
+    pub(crate) finalizes: bool,
     pub(crate) gateway: Option<gateway::Settings>,
 }
 
@@ -111,7 +112,7 @@ impl Profile {
             has_zones: rng.chance(600) || scenario == Scenario::Procedures,
             discovers_peers: true,
             delays_founding: scenario == Scenario::Wipes,
-            has_admin_api: scenario.has_several_clusters(),
+            finalizes: scenario.has_several_clusters(),
             gateway: None,
         };
         // As in the server.
@@ -127,7 +128,7 @@ impl Profile {
         }
         if scenario == Scenario::QuorumLoss {
             // The admin API's start finalizes the cluster version.
-            (profile.founders, profile.keyspaces, profile.has_admin_api) = (7, 0, true);
+            (profile.founders, profile.keyspaces, profile.finalizes) = (7, 0, true);
         }
         if scenario == Scenario::MissedChanges {
             // The stopped store must keep its replicas.
@@ -158,14 +159,14 @@ impl Profile {
         }
         if scenario == Scenario::Scale {
             (profile.runtime.sync_ms_max, profile.runtime.latency_ms_max) = (3, 1);
-            (profile.has_zones, profile.has_admin_api, profile.gateway) = (true, true, None);
+            (profile.has_zones, profile.finalizes, profile.gateway) = (true, true, None);
             (profile.rebuild_after, profile.limits) = (Duration::from_secs(15), Limits::default());
         }
         if scenario == Scenario::Steadiness {
             (profile.founders, profile.limits, profile.backup_interval) =
                 (7, Limits::default(), Duration::from_secs(10));
             // A recovery needs the cluster version that the admin API's start finalizes.
-            profile.has_admin_api = true;
+            profile.finalizes = true;
             profile.gateway =
                 Some(gateway::Settings { requests_max: 50_000, has_fair_queue: true, forwards: true });
         }

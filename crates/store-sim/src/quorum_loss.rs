@@ -115,7 +115,7 @@ async fn current(cluster: &Cluster) -> anyhow::Result<(Services, Arc<Registry>)>
     let lost = lock(&cluster.site.leaving).clone();
     let surviving = cluster.serving().into_iter().filter(|(process, _)| !lost.contains(&process.store));
     let (_, services) = cluster.world().pick(surviving).context("no store serves")?;
-    services.node.read_barrier(META_GROUP).await?;
+    services.store.node.read_barrier(META_GROUP).await?;
     let registry = services.registry();
     Ok((services, registry))
 }
@@ -161,13 +161,13 @@ fn isolate(cluster: &Cluster, stores: &BTreeSet<StoreId>) {
 pub(crate) async fn confirm(cluster: &Cluster, lost: &BTreeSet<StoreId>) -> anyhow::Result<bool> {
     let (services, registry) = current(cluster).await?;
     let lost: Vec<_> = lost.iter().map(|store| store_name(*store)).collect();
-    let plan = plan_recovery(&services.node, CLUSTER_ID, &registry, &lost).await?;
+    let plan = plan_recovery(&services.store.node, CLUSTER_ID, &registry, &lost).await?;
     if plan.confirm.is_empty() {
         ensure!(plan.groups.iter().all(|group| group.missing.is_empty()), "the plan is incomplete: {plan:?}");
         return Ok(false);
     }
     let request = ApplyRecoveryRequest { lost, confirm: plan.confirm, note: String::new(), detach: true };
-    begin_recovery(&services.node, CLUSTER_ID, &registry, request).await?;
+    begin_recovery(&services.store.node, CLUSTER_ID, &registry, request).await?;
     cluster.world().event("recovery confirmed", format_args!("{:?}", plan.groups));
     Ok(true)
 }

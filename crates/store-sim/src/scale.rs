@@ -61,7 +61,11 @@ fn registry(cluster: &Cluster) -> anyhow::Result<Arc<Registry>> {
 
 /// The number of groups that each running store leads.
 fn leaders(cluster: &Cluster) -> BTreeMap<StoreId, usize> {
-    cluster.serving().iter().map(|(process, services)| (process.store, services.node.groups_led())).collect()
+    cluster
+        .serving()
+        .iter()
+        .map(|(process, services)| (process.store, services.store.node.groups_led()))
+        .collect()
 }
 
 async fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Registry) -> bool) -> anyhow::Result<()> {

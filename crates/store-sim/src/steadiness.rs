@@ -148,9 +148,9 @@ impl Run<'_> {
     fn victim_of(&self, number: usize) -> anyhow::Result<StoreId> {
         let (world, serving, group) = (self.cluster.world(), self.cluster.serving(), self.groups[number]);
         let leads = world.chance(500);
-        let fits = serving
-            .iter()
-            .filter(|(_, it)| it.node.leadership(group).is_some() && it.node.leads(group) == leads);
+        let fits = serving.iter().filter(|(_, it)| {
+            it.store.node.leadership(group).is_some() && it.store.node.leads(group) == leads
+        });
         Ok(world.pick(fits).context("a keyspace has no leader")?.0.store)
     }
 
@@ -246,7 +246,7 @@ impl Run<'_> {
     fn terms(&self) -> Vec<u64> {
         let serving = self.cluster.serving();
         let term =
-            |group| serving.iter().filter_map(|(_, it)| it.node.leadership(group)).map(|it| it.0).max();
+            |group| serving.iter().filter_map(|(_, it)| it.store.node.leadership(group)).map(|it| it.0).max();
         self.groups.iter().chain([&META_GROUP]).filter_map(|group| term(*group)).collect()
     }
 
@@ -261,10 +261,10 @@ impl Run<'_> {
         // By then each store has completed a stalled sync.
         let attempt_at = 3 * STALLED_SYNC + cluster.world().millis(0, 6_000);
         sleep(attempt_at).await;
-        for (_, store) in cluster.serving() {
-            for group in self.groups.iter().filter(|group| store.node.leads(**group)) {
+        for (_, services) in cluster.serving() {
+            for group in self.groups.iter().filter(|group| services.store.node.leads(**group)) {
                 // The terms show whether a transfer has led to an election.
-                let _ = store.node.try_transfer_leadership(*group, None).await;
+                let _ = services.store.node.try_transfer_leadership(*group, None).await;
             }
         }
         sleep(STALL_DURATION.saturating_sub(attempt_at)).await;

@@ -1,16 +1,17 @@
-//! The services that a simulated store adds to `pontoon_cluster::runtime`, in place of the server's listeners.
+//! Assembles a simulated store's services as the server does, and puts simulated listeners in front of them.
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
-use pontoon_archive::{Archivist, KeyPolicy};
-use pontoon_cluster::dormant::Positions;
+use pontoon_archive::KeyPolicy;
+use pontoon_assembly::{Assembly, Backup, Process, Settings, assemble};
 use pontoon_cluster::placement::CatchUp;
 use pontoon_cluster::runtime::Runtime;
-use pontoon_cluster::{KeyspaceDirectory, NodeConsensus, Schemes};
-use pontoon_gateway::Tunnels;
-use pontoon_kv::{Engine, EtcdServices};
-use pontoon_node::Node;
+use pontoon_cluster::{NodeConsensus, StoreHandle, UsageError};
+use pontoon_gateway::files::Files;
+use pontoon_gateway::{ClientSettings, ExposedPorts, StartupStage, Tls, Tunnels};
+use pontoon_kv::EtcdServices;
 use pontoon_node::meta::Registry;
 use pontoon_node::transport::server_builder;
 use pontoon_node_sim::world::Life;
@@ -29,75 +30,115 @@ use crate::gateway::{Gateway, PIPE_BYTES};
 use crate::site::{CLUSTER_ID, Site};
 use crate::startup::ELECTION_TIMEOUT;
 
+const REQUESTS_MAX: usize = 50_000;
+const POOL_BYTES: usize = 64 << 20;
+
 /// The parts of a running store that clients, the operator and the checks use.
 #[derive(Clone)]
 pub(crate) struct Services {
-    pub(crate) node: Node,
-    pub(crate) engine: Engine,
-    pub(crate) directory: Arc<KeyspaceDirectory>,
+    pub(crate) store: StoreHandle,
     pub(crate) etcd: EtcdServices<NodeConsensus>,
     /// The check behind `/readyz`.
     pub(crate) readiness: Arc<CatchUp>,
-    /// The admin API, in the scenarios that use it.
-    pub(crate) admin: Option<Routes>,
+    /// The admin API, without the checks of a listener.
+    pub(crate) admin: Routes,
     /// The client listener, in the scenarios that use it.
     pub(crate) gateway: Option<Gateway>,
-    registry: watch::Receiver<Arc<Registry>>,
+    progress: watch::Sender<StartupStage>,
+}
+
+fn settings(site: &Site, life: &Life) -> Settings {
+    let (profile, unlimited) = (&site.profile, || ConnectionLimit::new(usize::MAX));
+    let files = Files { limit: usize::MAX, clients: unlimited(), peers: unlimited(), metrics: unlimited() };
+    Settings {
+        data_dir: "/".into(),
+        limits: profile.limits,
+        election_timeout: ELECTION_TIMEOUT,
+        is_standby: site.is_standby,
+        // Moves, and the raise after `standby unfence`, need the latest cluster version.
+        finalize_after: profile.finalizes.then_some(Duration::ZERO),
+        tls: Tls::default(),
+        has_tunnels: profile.gateway.is_some_and(|gateway| gateway.forwards),
+        ports: ExposedPorts::default(),
+        is_insecure: true,
+        listed_peers: Vec::new(),
+        audit_lines: None,
+        has_fair_queue: profile.gateway.is_none_or(|gateway| gateway.has_fair_queue),
+        clients: ClientSettings {
+            places: Arc::clone(&files.clients),
+            requests_max: profile.gateway.map_or(REQUESTS_MAX, |gateway| gateway.requests_max),
+            pool_bytes: POOL_BYTES,
+            first_admin: None,
+            origins: Vec::new(),
+            hosts: Vec::new(),
+            keyspace_metrics: None,
+            traces: None,
+        },
+        files,
+        backup: (site.cluster == CLUSTER_ID && profile.has_backup).then(|| Backup {
+            bucket: site.objects.bucket(life),
+            keys: KeyPolicy { allows_unencrypted: true, abandoned: None },
+            keep: profile.backup_keep,
+            interval: profile.backup_interval,
+        }),
+        process: Process {
+            settings: Vec::new(),
+            starts: Default::default(),
+            stdout: |_| {},
+            lost_lines: || 0,
+            recent_log: String::new,
+            set_log_filter: |_| Err(UsageError::new("the simulation has one log filter")),
+        },
+    }
 }
 
 impl Services {
-    /// Starts the etcd services and the continuous backup.
-    pub(crate) fn start(runtime: &Runtime, site: &Site, life: &Life, tunnels: Option<Tunnels>) -> Self {
-        let Runtime { node, engine, registry, directory, header, .. } = runtime;
-        let archivist = Archivist {
-            node: node.clone(),
-            engine: engine.clone(),
-            directory: Arc::clone(directory),
-            registry: registry.clone(),
-            cluster: CLUSTER_ID,
-            bucket: site.objects.bucket(life),
-            keys: KeyPolicy { allows_unencrypted: true, abandoned: None },
-            keep: site.profile.backup_keep,
+    /// Starts the services and the listeners. The peer listener runs until the returned handle is dropped.
+    pub(crate) fn start(
+        runtime: &Runtime,
+        site: &Site,
+        life: &Life,
+    ) -> (Self, Option<AbortOnDropHandle<()>>) {
+        let Assembly { services, peer_routes, backup } = assemble(runtime, settings(site, life));
+        if let Some(backup) = backup {
+            runtime.background(backup);
+        }
+        // A crashed process must not replace the listener of its successor.
+        let (peer_server, tunnels) = life.is_alive().then(|| serve_peers(runtime, site, peer_routes)).unzip();
+        if let Some(tunnels) = tunnels.flatten() {
+            services.serve_stores(runtime, tunnels);
+        }
+        let this = Self {
+            store: runtime.store.clone(),
+            etcd: services.etcd,
+            readiness: Arc::new(CatchUp::new(runtime.store.clone())),
+            admin: services.server.unguarded(),
+            gateway: site.profile.gateway.map(|settings| Gateway::start(runtime, services.server, settings)),
+            progress: services.progress,
         };
-        if site.cluster == CLUSTER_ID && site.profile.has_backup {
-            runtime.background(archivist.run_every(site.profile.backup_interval));
-        }
-        let schemes = Schemes { clients_encrypted: false, peers_encrypted: false };
-        let consensus = NodeConsensus::new(node.clone(), registry.clone(), header, ELECTION_TIMEOUT, schemes);
-        let positions = Positions::new(node.clone(), registry.clone(), site.cluster);
-        let etcd = runtime.serve_keyspaces(consensus.with_standby(site.is_standby), Arc::default());
-        Self {
-            node: node.clone(),
-            engine: engine.clone(),
-            directory: Arc::clone(directory),
-            admin: site.profile.has_admin_api.then(|| crate::admin::routes(runtime, site, &etcd)),
-            gateway: site.profile.gateway.map(|settings| Gateway::start(runtime, &etcd, settings, tunnels)),
-            etcd,
-            readiness: Arc::new(CatchUp::new(node.clone(), registry.clone()).with_dormant(positions)),
-            registry: registry.clone(),
-        }
+        (this, peer_server)
+    }
+
+    /// Records that the store's replicas are open.
+    pub(crate) fn begin_serving(&self) {
+        self.progress.send_replace(StartupStage::Serving);
     }
 
     /// Returns this store's copy of the registry.
     pub(crate) fn registry(&self) -> Arc<Registry> {
-        Arc::clone(&self.registry.borrow())
-    }
-
-    pub(crate) fn watched_registry(&self) -> watch::Receiver<Arc<Registry>> {
-        self.registry.clone()
+        self.store.registry()
     }
 }
 
 /// Serves the peer listener on the simulated network, until the handle is dropped. Also returns its tunnels, if the stores forward calls.
-pub(crate) fn serve_peers(runtime: &Runtime, site: &Site) -> (AbortOnDropHandle<()>, Option<Tunnels>) {
-    let routes = runtime.peer_routes(|membership| membership);
+fn serve_peers(runtime: &Runtime, site: &Site, routes: Routes) -> (AbortOnDropHandle<()>, Option<Tunnels>) {
     // Without a fixed `date` header, hyper adds the real time, which would change the trace.
     let service = ServiceExt::<Request<Body>>::map_response(routes, |mut response: Response<Body>| {
         let date = HeaderValue::from_static("Thu, 01 Jan 1970 00:00:00 GMT");
         response.headers_mut().insert(header::DATE, date);
         response
     });
-    let accepted = site.network.listen(runtime.header.store);
+    let accepted = site.network.listen(runtime.store.header.store);
     let accepted = UnboundedReceiverStream::new(accepted);
     if !site.profile.gateway.is_some_and(|settings| settings.forwards) {
         let server = server_builder().serve_with_incoming(service, accepted.map(Ok::<_, io::Error>));
@@ -109,7 +150,7 @@ pub(crate) fn serve_peers(runtime: &Runtime, site: &Site) -> (AbortOnDropHandle<
         tokio::spawn(async move { _ = copy_bidirectional(&mut socket, &mut near).await });
         ClientStream::in_memory(far, &limit)
     });
-    let (tunnels, others) = Tunnels::split(Box::pin(piped), runtime.node.transport().clone());
+    let (tunnels, others) = Tunnels::split(Box::pin(piped), runtime.store.node.transport().clone());
     let server = server_builder().serve_with_incoming(service, others);
     (AbortOnDropHandle::new(tokio::spawn(runtime.tasks.lasting(server))), Some(tunnels))
 }

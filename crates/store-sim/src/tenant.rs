@@ -50,7 +50,8 @@ impl Tenant {
     /// Returns connections to the stores that serve the keyspace, or have a dormant replica of it.
     pub(crate) fn connections(&self) -> Vec<Connection<'_>> {
         let hosts = |(_, services): &(_, Services)| {
-            services.directory.find(&self.name).is_some() || services.node.dormant_at(self.group).is_some()
+            services.store.directory.find(&self.name).is_some()
+                || services.store.node.dormant_at(self.group).is_some()
         };
         let stores = self.cluster.serving().into_iter().filter(hosts);
         stores.map(|(process, services)| Connection { tenant: self, process, services }).collect()
@@ -63,7 +64,7 @@ impl Tenant {
 
     /// Connects to a store that believes that it leads the keyspace, if there is one.
     pub(crate) async fn connect_to_leader(&self) -> Connection<'_> {
-        self.connect_where(|connection| connection.services.node.leads(self.group)).await
+        self.connect_where(|connection| connection.services.store.node.leads(self.group)).await
     }
 
     async fn connect_where(&self, is_preferred: impl Fn(&Connection<'_>) -> bool) -> Connection<'_> {
@@ -98,11 +99,11 @@ impl Connection<'_> {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
-        let (world, Services { node, directory, .. }) = (self.tenant.world(), &self.services);
+        let (world, store) = (self.tenant.world(), &self.services.store);
         let deadline = if world.chance(20) { world.millis(0, 30) } else { REQUEST_TIMEOUT };
         sleep(world.millis(1, 3)).await;
         let call = async {
-            dormant::awake(node, directory, self.tenant.group).await;
+            dormant::awake(&store.node, &store.directory, self.tenant.group).await;
             call.await
         };
         let response = timeout(deadline, self.receive(Box::pin(call))).await;

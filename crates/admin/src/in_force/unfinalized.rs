@@ -13,14 +13,14 @@ impl AdminService {
     /// briefly, and only for responsive stores.
     pub(super) async fn await_all_stores(&self, is_required: bool) -> Result<(), Status> {
         let registry = self.registry();
-        let (Some(meta), Some((index, _))) = (&registry.meta, self.node.progress(META_GROUP)) else {
+        let (Some(meta), Some((index, _))) = (&registry.meta, self.store.node.progress(META_GROUP)) else {
             return Ok(());
         };
         let wait = patience().unwrap_or(WAIT_MAX);
         let deadline = Instant::now() + if is_required { wait } else { wait.min(LAGGING_WAIT_MAX) };
         // A store that has never announced itself has no earlier rights to serve by.
         let is_awaited = |store: &&StoreRecord| {
-            store.store != self.header.store.0
+            store.store != self.store.header.store.0
                 && store.lineage != 0
                 && meta.on(store.store).is_some()
                 && (is_required || self.keeps_up(store.store))

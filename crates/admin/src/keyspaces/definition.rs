@@ -91,7 +91,7 @@ impl AdminService {
         {
             return Ok(refused(error));
         }
-        if self.engine.is_taken_over() {
+        if self.store.engine.is_taken_over() {
             return Ok(refused(format!(
                 "a standby has taken this cluster over, so it would not serve the {}; run the command against that \
                  standby, or end an unfinished promotion there with `pontoon standby cancel`",

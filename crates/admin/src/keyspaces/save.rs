@@ -21,6 +21,7 @@ use pontoon_proto::v1::{ChangesRequest, ChangesResponse, ChangesSummary, SaveReq
 use pontoon_raft_core::types::StoreId;
 use pontoon_tls::ConnectionInfo;
 use prost::Message as _;
+use tokio::sync::Semaphore;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::{Request, Status};
 
@@ -82,6 +83,18 @@ fn stream_of<M: Send + 'static>(
         }
     });
     stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()
+}
+
+/// The permits for the keyspaces that a store saves concurrently. Further calls wait.
+#[derive(Clone, Debug)]
+pub struct SavePermits(Arc<Semaphore>);
+
+impl Default for SavePermits {
+    fn default() -> Self {
+        /// Each stream holds a snapshot of the key-value engine.
+        const SAVES_MAX: usize = 4;
+        Self(Arc::new(Semaphore::new(SAVES_MAX)))
+    }
 }
 
 impl AdminService {
@@ -146,7 +159,7 @@ impl AdminService {
     }
 
     fn begin_save(&self, keyspace: &Keyspace) -> Work {
-        self.engine.works().begin("save", keyspace.group().0, "")
+        self.store.works().begin("save", keyspace.group().0, "")
     }
 
     /// Checks that the caller may read all of a keyspace, and takes a snapshot with every acknowledged write. If this store
@@ -159,7 +172,7 @@ impl AdminService {
                 "the cluster's first admin was added during this call; log in",
             ));
         }
-        if record.voters().all(|voter| voter.store != self.node.store().0) {
+        if record.voters().all(|voter| voter.store != self.store.node.store().0) {
             if request.metadata().contains_key(FORWARDED) {
                 return Err(Status::unavailable(format!("the keyspace {name:?} is moving; try again")));
             }
@@ -173,7 +186,7 @@ impl AdminService {
         let permit = match ownership() {
             Ownership::Left(Departure::Moving) => None,
             _ => Some(
-                Arc::clone(&self.health.saves)
+                Arc::clone(&self.saves.0)
                     .acquire_owned()
                     .await
                     .map_err(|error| outcome::internal(error.to_string()))?,
@@ -212,9 +225,9 @@ impl AdminService {
 
     /// Returns a store with a voter of the group, preferably one that is reachable.
     fn voter(&self, record: &GroupRecord) -> Result<StoreId, Status> {
-        let (own, best) = (self.node.store(), self.ranked_voters(record).first().map(|it| it.store));
+        let (own, best) = (self.store.node.store(), self.ranked_voters(record).first().map(|it| it.store));
         let votes = record.voters().any(|voter| voter.store == own.0);
-        let store = if votes && !is_outdone(&self.node, record, own) { Some(own) } else { best };
+        let store = if votes && !is_outdone(&self.store.node, record, own) { Some(own) } else { best };
         store.ok_or_else(|| Status::unavailable(format!("{:?} has no voter yet; try again", record.name)))
     }
 
@@ -223,8 +236,8 @@ impl AdminService {
         let ready = async {
             loop {
                 self.awake(record.id()).await;
-                if self.node.read_barrier(record.id()).await.is_ok()
-                    && let Some(keyspace) = self.directory.keyspace(record.id())
+                if self.store.node.read_barrier(record.id()).await.is_ok()
+                    && let Some(keyspace) = self.store.directory.keyspace(record.id())
                 {
                     return keyspace;
                 }

@@ -93,8 +93,12 @@ impl AdminService {
         log: &LogState,
         authorization: &Authorization,
     ) -> Result<(), Status> {
-        self.engine.fence_gate().pass(log.group(), || self.log_ownership(log) != Ownership::Serving).await?;
-        self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
+        self.store
+            .engine
+            .fence_gate()
+            .pass(log.group(), || self.log_ownership(log) != Ownership::Serving)
+            .await?;
+        self.store.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
         authorization.confirm(log.gate()).await?;
         check_serves(self.log_ownership(log))?;
         self.pass_log_floor(log).await
@@ -104,10 +108,10 @@ impl AdminService {
     /// that only the registry announces.
     pub(super) async fn check_log_writable(&self, log: &LogState) -> Result<(), Status> {
         let is_stopped = || self.log_ownership(log) != Ownership::Serving;
-        self.engine.fence_gate().pass(log.group(), is_stopped).await?;
+        self.store.engine.fence_gate().pass(log.group(), is_stopped).await?;
         if is_stopped() {
             // This replica may lag behind the log's opening.
-            let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(log.group())).await;
+            let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.store.node.read_barrier(log.group())).await;
         }
         check_serves(self.log_ownership(log))?;
         self.pass_log_floor(log).await
@@ -115,7 +119,7 @@ impl AdminService {
 
     /// Returns the command that the log must apply before it serves, because an earlier log has used its name.
     fn floor_command(&self, log: &LogState) -> Option<Bytes> {
-        let floor = self.registry.borrow().name_floor(log.group().0)?;
+        let floor = self.store.registry.borrow().name_floor(log.group().0)?;
         log.control().borrow().floor_command(floor)
     }
 
@@ -124,7 +128,7 @@ impl AdminService {
         let Some(command) = self.floor_command(log) else { return Ok(()) };
         let pass = async {
             self.propose_to_log(log, &Authorization::default(), command).await?;
-            self.node.read_barrier(log.group()).await.map(drop).map_err(|error| not_read(&error))
+            self.store.node.read_barrier(log.group()).await.map(drop).map_err(|error| not_read(&error))
         };
         // Whatever has become of that command, the client's own request was not proposed.
         Box::pin(pass).await.map_err(not_executed)
@@ -145,10 +149,10 @@ impl AdminService {
     }
 
     async fn require_loading(&self) -> Result<(), Status> {
-        let mut registry = self.registry.clone();
+        let mut registry = self.store.registry.clone();
         let finalized = registry.wait_for(|registry| registry.version() >= ClusterVersion::V0_5);
         drop(tokio::time::timeout(VERSION_TIMEOUT, finalized).await);
-        self.node.require(&self.registry(), ClusterVersion::V0_5).map_err(|lacking| {
+        self.store.node.require(&self.registry(), ClusterVersion::V0_5).map_err(|lacking| {
             Status::failed_precondition(format!("a restored log could not keep its indexes: {lacking}"))
         })
     }
@@ -182,7 +186,7 @@ impl AdminService {
         if asked.step.is_some() {
             self.propose_load(&log, asked).await?;
         } else {
-            self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
+            self.store.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
         }
         let (control, last) = (log.control().borrow().clone(), log.last().borrow().0);
         let (requests, given_up) = control.loading().unzip();

@@ -30,18 +30,18 @@ pub(super) fn over_quota(name: &str, used: u64, quota: u64) -> Status {
 
 impl AdminService {
     fn own_quota(&self, log: &LogState) -> Option<u64> {
-        self.registry.borrow().group(log.group())?.limits?.storage_bytes
+        self.store.registry.borrow().group(log.group())?.limits?.storage_bytes
     }
 
     /// Returns a log's own quota, or else the one that follows from the stores' default.
     pub(crate) fn log_quota(&self, log: &LogState) -> Option<u64> {
-        self.own_quota(log).or_else(|| Some(log.default_quota(self.health.limits.quota_bytes?)))
+        self.own_quota(log).or_else(|| Some(log.default_quota(self.limits.quota_bytes?)))
     }
 
     /// Returns the quota for a write. Records that of a log above the default, so that it does not grow with the log.
     async fn fixed_quota(&self, log: &LogState) -> Option<u64> {
         let quota = self.log_quota(log);
-        if quota != self.health.limits.quota_bytes && self.own_quota(log).is_none() {
+        if quota != self.limits.quota_bytes && self.own_quota(log).is_none() {
             let record = async {
                 if self.catch_up().await && self.own_quota(log).is_none() {
                     let change = KeyspaceLimits { storage_bytes: quota, ..KeyspaceLimits::default() };
@@ -73,7 +73,7 @@ impl AdminService {
             return Ok(Some(quota));
         }
         // This replica may lag behind a trim, or behind an earlier attempt.
-        let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(log.group())).await;
+        let _ = tokio::time::timeout(BARRIER_TIMEOUT, self.store.node.read_barrier(log.group())).await;
         let (reader, id) = (Arc::clone(log), append.id);
         if fits() || blocking(move || pin(&reader)?.knows(id)).await? {
             return Ok(Some(quota));

@@ -53,7 +53,8 @@ impl AdminService {
         }
         let (metadata, caller, request) = request.into_parts();
         let (admin, pages) = (self.clone(), stream::empty().boxed());
-        let (store, health) = (self.node.store(), health_changes(&self.node, self.node.store()));
+        let (store, health) =
+            (self.store.node.store(), health_changes(&self.store.node, self.store.node.store()));
         let mut tail = ResumedTail { admin, metadata, caller, request, group: None, pages, store, health };
         let first = tail.attempt().await?;
         tail.group = tail.named_group();
@@ -77,9 +78,9 @@ impl ResumedTail {
                 admin.registry().group_named(&self.request.name).map(|it| admin.route_to_log(it, &request));
             self.store = match route {
                 Some(Ok(LogRoute::Elsewhere(stores))) => stores[0],
-                _ => admin.node.store(),
+                _ => admin.store.node.store(),
             };
-            self.health = health_changes(&admin.node, self.store);
+            self.health = health_changes(&admin.store.node, self.store);
             let opened = async {
                 let mut pages = admin.log_tail(request).await?.into_inner();
                 let first = pages.next().await.unwrap_or_else(|| Err(ended()))?;
@@ -137,7 +138,11 @@ impl ResumedTail {
 /// Completes when the replica of the log `name` on `store` should leave its streams to another one.
 async fn until_outdone(admin: &AdminService, name: &str, store: StoreId, health: &mut watch::Receiver<()>) {
     while in_order(health.changed()).await.is_ok() {
-        if admin.registry().group_named(name).is_some_and(|record| is_outdone(&admin.node, record, store)) {
+        if admin
+            .registry()
+            .group_named(name)
+            .is_some_and(|record| is_outdone(&admin.store.node, record, store))
+        {
             return;
         }
     }

@@ -97,7 +97,7 @@ impl AdminService {
         log: Arc<LogState>,
         authorization: Authorization,
     ) -> Result<PinnedLog, Status> {
-        self.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
+        self.store.node.read_barrier(log.group()).await.map_err(|error| not_read(&error))?;
         authorization.confirm(log.gate()).await?;
         if self.log_ownership(&log).is_incoming() {
             return Err(refused(AppendRefused::Incoming));

@@ -38,8 +38,8 @@ fn keyed(event: Event) -> ((String, Vec<String>, String), Event) {
 }
 
 fn is_observer(admin: &AdminService) -> bool {
-    let own = admin.node.store().0;
-    connected_peers(&admin.node).first().is_none_or(|lowest| own < *lowest)
+    let own = admin.store.node.store().0;
+    connected_peers(&admin.store.node).first().is_none_or(|lowest| own < *lowest)
 }
 
 fn problems(verdict: &Verdict, registry: &Registry) -> Problems {
@@ -116,17 +116,17 @@ async fn follow_stores(admin: &AdminService, timeline: &Timeline) {
     // The members that this store has reached, and since when each is down.
     let mut down_since = BTreeMap::<u64, Option<Instant>>::new();
     loop {
-        let (registry, connected) = (admin.registry(), connected_peers(&admin.node));
+        let (registry, connected) = (admin.registry(), connected_peers(&admin.store.node));
         // The store that has returned may be the next observer, and knows nothing of its own absence.
         let stayed = connected.iter().find(|id| down_since.get(id).is_some_and(Option::is_none));
-        let records = stayed.is_none_or(|lowest| admin.node.store().0 < *lowest);
+        let records = stayed.is_none_or(|lowest| admin.store.node.store().0 < *lowest);
         down_since
             .retain(|id, _| registry.stores.get(id).is_some_and(|store| store.state() == StoreState::Member));
         for store in registry.stores.values().filter(|it| it.state() == StoreState::Member) {
             let (name, is_up) = (&store.name, connected.contains(&store.store));
             let (kind, text) = match (down_since.get(&store.store), is_up) {
                 (Some(None), false) => {
-                    (EventKind::StoreDown, format!("{name} does not respond to {}", admin.header.name))
+                    (EventKind::StoreDown, format!("{name} does not respond to {}", admin.store.header.name))
                 }
                 (Some(Some(since)), true) => (
                     EventKind::StoreUp,
@@ -173,7 +173,7 @@ fn moves(before: &Registry, now: &Registry) -> Vec<Event> {
 
 async fn follow_moves(admin: &AdminService, timeline: &Timeline) {
     // A store that returns first catches up with the moves that it has missed.
-    tokio::time::sleep(if admin.node.identity().start > 1 { WARM_UP } else { Duration::ZERO }).await;
+    tokio::time::sleep(if admin.store.node.identity().start > 1 { WARM_UP } else { Duration::ZERO }).await;
     let mut before = admin.registry();
     loop {
         tokio::time::sleep(MOVES_INTERVAL).await;

@@ -55,7 +55,7 @@ fn at(when: Instant, event: Event) -> Event {
 /// Describes a run of deletions, if it is large and this store leads its keyspace.
 async fn deletion(admin: &AdminService, run: LargeDeletion) -> Option<Event> {
     let LargeDeletion { group, began, revision, keys } = run;
-    let keyspace = admin.directory.keyspace(group).filter(|_| admin.node.leads(group))?;
+    let keyspace = admin.store.directory.keyspace(group).filter(|_| admin.store.node.leads(group))?;
     let name = admin.registry().group(group).map(|it| it.name.clone()).filter(|name| name != AUDIT_NAME)?;
     let left = tokio::task::spawn_blocking(move || keyspace.usage().ok()).await.ok()??.keys;
     let text = format!("{name} lost {keys} keys after revision {revision}, and has {left}");
@@ -70,9 +70,9 @@ async fn deletion(admin: &AdminService, run: LargeDeletion) -> Option<Event> {
 }
 
 pub(super) async fn run(admin: &AdminService, timeline: &Timeline) {
-    let (name, started, mut bursts) = (&admin.header.name, Instant::now(), Bursts::default());
+    let (name, started, mut bursts) = (&admin.store.header.name, Instant::now(), Bursts::default());
     let own = |kind, text| Event { stores: vec![name.clone()], ..Event::new(kind, text) };
-    let is_restart = admin.node.identity().start > 1;
+    let is_restart = admin.store.node.identity().start > 1;
     if is_restart {
         let is_unclean = admin.health.starts.report(now_ms()).last().is_some_and(|start| start.is_unclean);
         let after = if is_unclean { "it was killed or crashed" } else { "a shutdown" };
@@ -81,7 +81,7 @@ pub(super) async fn run(admin: &AdminService, timeline: &Timeline) {
     let mut woken = started;
     for tick in 0_u64.. {
         if tick.is_multiple_of(TICKS_PER_SETTLEMENT) {
-            let runs = admin.engine.accounts().settle().into_iter();
+            let runs = admin.store.engine.accounts().settle().into_iter();
             for run in runs.filter(|run| !is_restart || run.began >= started + REPLAY_MAX) {
                 let (admin, timeline) = (admin.clone(), timeline.clone());
                 tokio::spawn(async move { deletion(&admin, run).await.map(|event| timeline.record(event)) });
@@ -89,19 +89,19 @@ pub(super) async fn run(admin: &AdminService, timeline: &Timeline) {
         }
         if tick % TICKS_PER_CLEANUP == TICKS_PER_CLEANUP - 1 {
             let registry = admin.registry();
-            admin.engine.accounts().retain(|group| !registry.is_deleted(group));
+            admin.store.engine.accounts().retain(|group| !registry.is_deleted(group));
         }
         tokio::time::sleep(TICK).await;
         let before = std::mem::replace(&mut woken, Instant::now());
         if woken - before >= TICK + PAUSE_MIN {
             let length = woken - before - TICK / 2;
-            admin.health.lately.paused(length);
+            admin.lately.paused(length);
             timeline.record(at(
                 before,
                 own(EventKind::StorePaused, format!("{name} did not run for {}", time(millis(length)))),
             ));
         }
-        if let Some((first, length, count)) = bursts.update(elections_won(&admin.node), woken) {
+        if let Some((first, length, count)) = bursts.update(elections_won(&admin.store.node), woken) {
             let text = format!("{name} won {count} elections within {}", time(millis(length)));
             timeline.record(at(first, own(EventKind::Elections, text)));
         }

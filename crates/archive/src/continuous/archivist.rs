@@ -6,14 +6,12 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_bucket::Bucket;
-use pontoon_cluster::KeyspaceDirectory;
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::internal::{HistoryCheck, KeyRefused, RestorableTime};
-use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
-use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_proto::v1::{BackupCoverage, HealthResponse, UploadMark};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::erasure::CurrentHistory;
 use crate::format::fence::Ownership;
@@ -54,17 +52,8 @@ const REBASE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The continuous backup of one store. It uploads the groups that the store leads.
 #[derive(Debug)]
 pub struct Archivist {
-    /// The store's Raft runtime.
-    pub node: Node,
-    /// The engine that holds the store's keyspaces.
-    pub engine: Engine,
-    /// The lookup table through which the backup finds this store's replicas of logs. Those of keyspaces are
-    /// in `engine`.
-    pub directory: Arc<KeyspaceDirectory>,
-    /// The registry, from which the backup's catalogues (manifests of definitions and operators) are built.
-    pub registry: watch::Receiver<Arc<Registry>>,
-    /// The cluster's id.
-    pub cluster: u64,
+    /// This store.
+    pub store: StoreHandle,
     /// The bucket to which the backup is uploaded.
     pub bucket: Bucket,
     /// The exceptions from the rule that the store uploads only with the backup's current key.
@@ -74,7 +63,7 @@ pub struct Archivist {
 }
 
 /// Collects the health reports of the cluster's stores.
-type AskHealth = Box<dyn Fn() -> BoxFuture<'static, Option<HealthResponse>> + Send + Sync>;
+pub type AskHealth = Box<dyn Fn() -> BoxFuture<'static, Option<HealthResponse>> + Send + Sync>;
 
 /// The current error of the task that uploads catalogues.
 type SharedError = Arc<Mutex<Option<String>>>;
@@ -87,30 +76,18 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Archivist {
-    /// Uploads a batch every second, until the future is dropped.
+    /// Runs the backup until the future is dropped. It uploads at most one batch (an object with the changes of many groups) per
+    /// `interval`, except that the next batch follows a full one at once. The metrics and the heartbeats for a standby have the
+    /// restorable time, which `health` reports.
     #[must_use]
-    pub fn run(self) -> BoxFuture<'static, ()> {
-        self.run_every(Duration::from_secs(1))
-    }
-
-    /// Runs the backup until the future is dropped. It uploads at most one batch (an object with the changes
-    /// of many groups) per `interval`, except that the next batch follows a full one at once.
-    #[must_use]
-    pub fn run_every(self, interval: Duration) -> BoxFuture<'static, ()> {
-        self.run_in_cluster(interval, Box::new(|| std::future::ready(None).boxed()))
-    }
-
-    /// Like [`Self::run_every`]. The metrics and the heartbeats for a standby then have the restorable time, which `health` reports.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn run_in_cluster(self, interval: Duration, health: AskHealth) -> BoxFuture<'static, ()> {
+    pub fn run(self, interval: Duration, health: AskHealth) -> BoxFuture<'static, ()> {
         // The store may serve clients before the future is first polled.
         self.close_gate();
         self.archive(interval.max(Duration::from_millis(1)), health).boxed()
     }
 
     async fn archive(self, interval: Duration, health: AskHealth) {
-        let work = self.engine.works().begin("archive", 0, &self.bucket.place().to_string());
+        let work = self.store.works().begin("archive", 0, &self.bucket.place().to_string());
         let peers = Peers::default();
         // An unresponsive store delays the reports, and must not delay a fence.
         pontoon_platform::select! {
@@ -131,7 +108,7 @@ impl Archivist {
             work.details(CurrentHistory(bucket.clone()));
             // Stores may reach the bucket by different URLs.
             let name = bucket.place().to_string().rsplit('/').next().map(str::to_owned).unwrap_or_default();
-            let coverage = Coverage::new(&self.node, fingerprint(&[name.as_bytes()]), lost_ms);
+            let coverage = Coverage::new(&self.store.node, fingerprint(&[name.as_bytes()]), lost_ms);
             let (shared, mut callers) = (<(SharedError, SharedCatalogued)>::default(), Vec::new());
             let mut is_emptied = false;
             pontoon_platform::select! {
@@ -166,7 +143,7 @@ impl Archivist {
 
     /// Like [`Self::count_upload`], for a catalogue that lists the groups up to `last_group`.
     fn count_catalogue(&self, work: &Work, last_group: u64) {
-        let before: Option<UploadMark> = self.engine.works().details();
+        let before: Option<UploadMark> = self.store.works().details();
         work.details(UploadMark {
             // Begin at the time, so that a restarted store repeats no value.
             value: before.map_or_else(|| now_ms() << 16, |mark| mark.value + 1),
@@ -183,13 +160,13 @@ impl Archivist {
             let attached = async {
                 let early = self.read_fence_early(work).await;
                 // The local registry may lack the latest key. Without a quorum, the store can only continue a history.
-                let is_current = self.node.read_barrier(META_GROUP).await.is_ok();
-                let registry = Arc::clone(&self.registry.borrow());
+                let is_current = self.store.node.read_barrier(META_GROUP).await.is_ok();
+                let registry = self.store.registry();
                 let (own, may_begin) =
-                    (self.node.identity().lineage, is_current && self.node.leads(META_GROUP));
+                    (self.store.node.identity().lineage, is_current && self.store.node.leads(META_GROUP));
                 let root = self.admit(&registry).await?;
                 let found = match early.filter(|(early, _)| early.key_id() == root.key_id()) {
-                    None => history::attach(&root, self.cluster, &registry, own, may_begin)
+                    None => history::attach(&root, self.store.header.cluster, &registry, own, may_begin)
                         .await?
                         .map(|bucket| (bucket, Ownership::default())),
                     found => found,
@@ -252,7 +229,9 @@ impl Archivist {
     /// The pruning cutoff: the oldest time to which the backup must be able to restore, in milliseconds since
     /// 1970. One fast clock cannot advance it.
     fn oldest_ms(&self) -> u64 {
-        now_ms().min(self.node.time_reached_ms(&self.registry.borrow())).saturating_sub(millis(self.keep))
+        now_ms()
+            .min(self.store.node.time_reached_ms(&self.store.registry.borrow()))
+            .saturating_sub(millis(self.keep))
     }
 
     /// Whether a group is due for a new full copy, because restoring its latest state needs batches of

@@ -14,6 +14,7 @@ use pontoon_raft_core::types::StoreId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::handle::StoreHandle;
 use crate::membership::driver::observed;
 use crate::random::random_id;
 use crate::registry::{catch_up, change_registry};
@@ -97,8 +98,7 @@ pub async fn wait_until<F: Future<Output = Option<Wait>>>(
 /// Serves etcd's membership calls at one store.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberChanges {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
+    store: StoreHandle,
     /// The removals and promotions that have started here, and that no call has reported as complete; at most two for each store
     /// id. etcd refuses to repeat either, but the retry of an unfinished call must succeed.
     unreported: Arc<Mutex<BTreeSet<(Awaited, u64)>>>,
@@ -111,8 +111,8 @@ enum Awaited {
 }
 
 impl MemberChanges {
-    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { node, registry, unreported: Arc::default() }
+    pub(crate) fn new(store: StoreHandle) -> Self {
+        Self { store, unreported: Arc::default() }
     }
 
     fn unreported(&self) -> MutexGuard<'_, BTreeSet<(Awaited, u64)>> {
@@ -146,16 +146,16 @@ impl MemberChanges {
             self.unreported().insert((awaited, store));
         }
         let wait = || async {
-            let registry = Arc::clone(&self.registry.borrow());
+            let registry = self.store.registry();
             match awaited {
-                Awaited::Removal => removal_wait(&self.node, &self.registry, store),
+                Awaited::Removal => removal_wait(&self.store.node, &self.store.registry, store),
                 Awaited::Promotion if !registry.stores.contains_key(&store) => None,
-                Awaited::Promotion => registry.promotion_wait(store, &observed(&self.node).alive),
+                Awaited::Promotion => registry.promotion_wait(store, &observed(&self.store.node).alive),
             }
         };
         wait_until(deadline, wait).await.map_err(|wait| MemberChangeError::Pending(wait.to_string()))?;
         self.unreported().remove(&(awaited, store));
-        match awaited == Awaited::Promotion && !self.registry.borrow().stores.contains_key(&store) {
+        match awaited == Awaited::Promotion && !self.store.registry.borrow().stores.contains_key(&store) {
             true => Err(MemberChangeError::NotFound),
             false => Ok(StoreId(store)),
         }
@@ -163,29 +163,31 @@ impl MemberChanges {
 
     /// Returns a store's current record.
     async fn current(&self, store: u64) -> Result<StoreRecord, MemberChangeError> {
-        if !catch_up(&self.node).await {
+        if !catch_up(&self.store.node).await {
             return Err(MemberChangeError::Unhealthy);
         }
-        self.registry.borrow().stores.get(&store).cloned().ok_or(MemberChangeError::NotFound)
+        self.store.registry.borrow().stores.get(&store).cloned().ok_or(MemberChangeError::NotFound)
     }
 
     async fn begin_removal(&self, store: u64) -> Result<(), MemberChangeError> {
-        if !self.registry.borrow().stores.get(&store).is_some_and(StoreRecord::goes) {
+        if !self.store.registry.borrow().stores.get(&store).is_some_and(StoreRecord::goes) {
             self.current(store).await?;
         }
-        begin_removal(&self.node, &self.registry, store, true).await.map_err(|error| match error {
-            RemovalError::Unsafe(why) => {
-                tracing::info!(store = %StoreId(store), %why, "refusing to remove a member");
-                MemberChangeError::Unhealthy
-            }
-            RemovalError::Missing(_) => MemberChangeError::NotFound,
-            RemovalError::Last(why) => MemberChangeError::Last(why),
-            RemovalError::Propose(error) => error.into(),
-        })
+        begin_removal(&self.store.node, &self.store.registry, store, true).await.map_err(
+            |error| match error {
+                RemovalError::Unsafe(why) => {
+                    tracing::info!(store = %StoreId(store), %why, "refusing to remove a member");
+                    MemberChangeError::Unhealthy
+                }
+                RemovalError::Missing(_) => MemberChangeError::NotFound,
+                RemovalError::Last(why) => MemberChangeError::Last(why),
+                RemovalError::Propose(error) => error.into(),
+            },
+        )
     }
 
     async fn begin_promotion(&self, store: u64) -> Result<(), MemberChangeError> {
-        let (record, alive) = (self.current(store).await?, observed(&self.node).alive);
+        let (record, alive) = (self.current(store).await?, observed(&self.store.node).alive);
         if !record.learner {
             return Err(MemberChangeError::NotLearner);
         }
@@ -197,7 +199,7 @@ impl MemberChanges {
 
     /// Proposes a change that only a missing store or a taken address can make fail.
     async fn propose(&self, change: Change) -> Result<StoreId, MemberChangeError> {
-        match change_registry(&self.node, change).await? {
+        match change_registry(&self.store.node, change).await? {
             reply if reply.is_done() => Ok(StoreId(reply.store)),
             reply if reply.missing => Err(MemberChangeError::NotFound),
             _ => Err(MemberChangeError::AddressExists),

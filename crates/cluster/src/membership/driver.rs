@@ -18,9 +18,10 @@ use pontoon_node::mover::{Mover, StepThrottle, is_busy};
 use pontoon_platform::internal::now_ms;
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
+use crate::handle::StoreHandle;
 use crate::membership::change_detector::ChangeDetector;
 use crate::membership::purge::PurgeClock;
 use crate::placement::Downtime;
@@ -32,52 +33,47 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Members {
     /// This store.
-    pub node: Node,
-    /// The registry, which holds the desired membership.
-    pub registry: watch::Receiver<Arc<Registry>>,
+    pub store: StoreHandle,
 }
 
 impl Members {
     /// Makes the groups' Raft membership match the registry, until `stop` is cancelled.
-    pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        self.run_with(Downtime::default(), stop)
-    }
-
-    /// Like [`Self::run`], and also tracks in `downtime` how long other stores have been down. The replicas
-    /// of a store that `downtime` declares lost are rebuilt on other stores.
-    pub fn run_with(self, downtime: Downtime, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let leaders = place_leaders(self.node.clone(), self.registry.clone());
-        let outages = report_outages(self.node.clone(), self.registry.clone());
+    ///
+    /// It tracks in `downtime` how long other stores have been down, and rebuilds the replicas of those that are lost.
+    pub fn run(self, downtime: Downtime, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        let leaders = place_leaders(self.store.node.clone(), self.store.registry.clone());
+        let outages = report_outages(self.store.node.clone(), self.store.registry.clone());
         let endless = futures_util::future::join(leaders, outages).boxed();
         futures_util::future::select(self.follow(downtime, stop).boxed(), endless).map(drop).boxed()
     }
 
-    async fn follow(mut self, downtime: Downtime, stop: CancellationToken) {
-        let mut ends = self.node.server_changes();
-        let mover = Mover { node: self.node.clone(), registry: self.registry.clone() };
+    async fn follow(self, downtime: Downtime, stop: CancellationToken) {
+        let mut changes = self.store.registry.clone();
+        let mut ends = self.store.node.server_changes();
+        let mover = Mover { node: self.store.node.clone(), registry: self.store.registry.clone() };
         let mut pace = StepThrottle::default();
         let mut purge_clock = PurgeClock::default();
-        let mut detector = ChangeDetector::new(&self.node);
+        let mut detector = ChangeDetector::new(&self.store.node);
         loop {
-            let registry = Arc::clone(&self.registry.borrow_and_update());
+            let registry = Arc::clone(&changes.borrow_and_update());
             let is_busy = is_busy(&registry);
-            detector.refresh(&self.node, &registry);
+            detector.refresh(&self.store.node, &registry);
             mover
-                .lead(&registry, detector.with_extra_members(), &observed(&self.node).alive, &mut pace)
+                .lead(&registry, detector.with_extra_members(), &observed(&self.store.node).alive, &mut pace)
                 .await;
-            downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
+            downtime.observe(&registry, &observed(&self.store.node).alive, Instant::now());
             let lost = |registry: &Registry| downtime.lost(registry, Instant::now());
             purge_clock.observe(&registry, Instant::now());
             let steps = |registry: &Registry| {
                 let now_ms =
-                    purge_clock.now_ms(registry, self.node.time_reached_ms(registry), Instant::now());
-                plan_rebuilding(registry, &Observed { now_ms, ..observed(&self.node) }, &lost(registry))
+                    purge_clock.now_ms(registry, self.store.node.time_reached_ms(registry), Instant::now());
+                plan_rebuilding(registry, &Observed { now_ms, ..observed(&self.store.node) }, &lost(registry))
             };
             mover.plan(steps).await;
             let pause = if is_busy { pace.wait() } else { IDLE_INTERVAL };
             pontoon_platform::select! {
                 () = stop.cancelled() => return,
-                changed = in_order(self.registry.changed()) => if changed.is_err() { return },
+                changed = in_order(changes.changed()) => if changed.is_err() { return },
                 end = ends.recv() => if matches!(end, Err(broadcast::error::RecvError::Closed)) { return },
                 () = tokio::time::sleep(pause) => {}
             }

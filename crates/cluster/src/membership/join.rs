@@ -34,7 +34,7 @@ mod service;
 pub(crate) use founding::AwaitedPeers;
 pub use note::{Granted, JoinNote, Peer};
 use service::{FEATURES_METADATA, PROTOCOL_VERSION, TOKEN_METADATA};
-pub use service::{JoinAttempt, JoinAudit, MembershipService, UnannouncedJoins};
+pub use service::{JoinAttempt, JoinAudit, JoinRules, MembershipService, UnannouncedJoins};
 
 /// The interval between join requests to each known store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 //! too early.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -13,6 +13,7 @@ use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 
+use crate::handle::StoreHandle;
 use crate::membership::driver::observed;
 use crate::placement::fitness::{Unfit, unfitness};
 use crate::placement::readiness::{has_available_group, rebuilding};
@@ -55,27 +56,18 @@ pub fn forwards_probed_calls(node: &Node, registry: &Registry) -> bool {
 /// service.
 #[derive(Debug)]
 pub struct CatchUp {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
-    /// Finds the dormant (unopened) replicas that are behind. If `None`, only open replicas are checked.
-    positions: Option<Positions>,
+    store: StoreHandle,
     /// The number of local replicas that are not yet known to have caught up with their leaders.
     pending: OnceLock<watch::Receiver<usize>>,
     started: Instant,
 }
 
 impl CatchUp {
-    /// Creates the readiness check that waits for this store's replicas to catch up with their leaders.
+    /// Creates the readiness check that waits for this store's replicas to catch up with their leaders. That includes
+    /// the dormant (unopened) replicas that missed writes while this store was down.
     #[must_use]
-    pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { node, registry, positions: None, pending: OnceLock::new(), started: Instant::now() }
-    }
-
-    /// Makes the readiness check also wait for the dormant (unopened) replicas that missed writes while this
-    /// store was down.
-    #[must_use]
-    pub fn with_dormant(self, positions: Positions) -> Self {
-        Self { positions: Some(positions), ..self }
+    pub fn new(store: StoreHandle) -> Self {
+        Self { store, pending: OnceLock::new(), started: Instant::now() }
     }
 
     /// Checks that this store can serve requests: a quorum confirms a read of the probed group, another replica serves that group's
@@ -88,7 +80,12 @@ impl CatchUp {
         if self.is_in_partial_outage() || self.forwards_probed_calls() {
             return Ok(());
         }
-        self.node.read_barrier(probed_group(&self.node)).await.map(drop).map_err(|error| error.to_string())
+        self.store
+            .node
+            .read_barrier(probed_group(&self.store.node))
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     /// Checks that this store can serve requests, and that a rolling update need not wait for it: its replicas have caught up,
@@ -110,9 +107,9 @@ impl CatchUp {
             );
         }
         self.check().await?;
-        let registry = Arc::clone(&self.registry.borrow());
-        match rebuilding(&registry, &observed(&self.node).alive) {
-            Some((store, groups)) if store == self.node.store().0 => {
+        let registry = self.store.registry();
+        match rebuilding(&registry, &observed(&self.store.node).alive) {
+            Some((store, groups)) if store == self.store.node.store().0 => {
                 Err(format!("groups whose replicas are still being rebuilt: {groups}"))
             }
             _ => Ok(()),
@@ -120,13 +117,13 @@ impl CatchUp {
     }
 
     fn forwards_probed_calls(&self) -> bool {
-        forwards_probed_calls(&self.node, &self.registry.borrow())
+        forwards_probed_calls(&self.store.node, &self.store.registry.borrow())
     }
 
     /// Checks what a read does not show, because reads need no sync.
     fn check_disk(&self) -> Result<(), String> {
-        let registry = Arc::clone(&self.registry.borrow());
-        match unfitness(&self.node, &registry) {
+        let registry = self.store.registry();
+        match unfitness(&self.store.node, &registry) {
             Some(unfit @ Unfit::Disk) => Err(unfit.to_string()),
             Some(Unfit::Isolated) | None => Ok(()),
         }
@@ -134,9 +131,9 @@ impl CatchUp {
 
     /// Returns whether the probed group has no quorum on the reachable stores, but another group has.
     fn is_in_partial_outage(&self) -> bool {
-        let (registry, alive) = (Arc::clone(&self.registry.borrow()), observed(&self.node).alive);
+        let (registry, alive) = (self.store.registry(), observed(&self.store.node).alive);
         (self.pending.get().is_some() || self.started.elapsed() >= CONNECT_GRACE)
-            && registry.group(probed_group(&self.node)).is_some_and(|probed| !probed.has_quorum(&alive))
+            && registry.group(probed_group(&self.store.node)).is_some_and(|probed| !probed.has_quorum(&alive))
             && has_available_group(&registry, &alive)
     }
 
@@ -153,15 +150,13 @@ impl CatchUp {
     }
 
     fn start(&self) -> watch::Receiver<usize> {
-        let (node, registry, positions) = (self.node.clone(), self.registry.clone(), self.positions.clone());
+        let (node, registry, positions) =
+            (self.store.node.clone(), self.store.registry.clone(), Positions::new(self.store.clone()));
         let (sender, receiver) = watch::channel(node.groups().len().max(1));
         tokio::spawn(async move {
             let (node, pending) = (&node, &sender);
             let all = async {
-                let mut groups = match &positions {
-                    Some(positions) => positions.behind().await,
-                    None => BTreeSet::new(),
-                };
+                let mut groups = positions.behind().await;
                 // List the open replicas after the dormant ones, so that a replica that is opened in between
                 // is not missed.
                 groups.extend(node.groups());

@@ -8,15 +8,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_kv::Engine;
-use pontoon_node::Node;
 use pontoon_node::meta::meta_command::{Change, ReportSite};
 use pontoon_node::meta::{GroupRecord, Registry, Site};
 use pontoon_platform::fs;
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::time::Instant;
-use tokio::sync::watch;
 
+use crate::handle::StoreHandle;
 use crate::registry::change_registry;
 
 /// The interval at which a store checks whether its disk is nearly full.
@@ -49,11 +47,7 @@ pub fn nearly_full_below(total_bytes: u64, reserve_bytes: u64) -> u64 {
 #[derive(Debug)]
 pub struct SiteReporter {
     /// This store.
-    pub node: Node,
-    /// The key-value engine, which provides the sizes of this store's keyspaces.
-    pub engine: Engine,
-    /// The cluster's metadata, which holds this store's last report.
-    pub registry: watch::Receiver<Arc<Registry>>,
+    pub store: StoreHandle,
     /// The directory whose free space is reported.
     pub data_dir: PathBuf,
     /// The parts of this store's report to the registry that do not change: its zone and its listeners.
@@ -68,17 +62,18 @@ impl SiteReporter {
     }
 
     async fn report(mut self) {
-        let own = self.node.store().0;
+        let mut changes = self.store.registry.clone();
+        let own = self.store.node.store().0;
         let mut ticks = tokio::time::interval(SPACE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut weighed_at, mut counters) = (Instant::now(), BTreeMap::new());
         // Keep the keyspace weights (size and load) that this store reported before its restart, until they
         // are measured again.
-        if let Some(known) = self.registry.borrow().sites.stores.get(&own) {
+        if let Some(known) = self.store.registry.borrow().sites.stores.get(&own) {
             self.site.weights.clone_from(&known.weights);
         }
         loop {
-            let registry = Arc::clone(&self.registry.borrow_and_update());
+            let registry = Arc::clone(&changes.borrow_and_update());
             let known = registry.sites.stores.get(&own);
             self.site.draining = registry.sites.is_draining(own);
             let is_due = match known {
@@ -87,11 +82,11 @@ impl SiteReporter {
             };
             if is_due && registry.stores.contains_key(&own) {
                 let report = Change::ReportSite(ReportSite { store: own, site: self.site.clone() });
-                if let Err(error) = change_registry(&self.node, report).await {
+                if let Err(error) = change_registry(&self.store.node, report).await {
                     tracing::debug!(%error, "cannot report this store's zone and load yet");
                 }
                 tokio::time::sleep(PAUSE).await;
-                self.registry.mark_changed();
+                changes.mark_changed();
             }
             tokio::select! {
                 biased;
@@ -104,13 +99,14 @@ impl SiteReporter {
                         weighed_at = Instant::now();
                     }
                 }
-                changed = in_order(self.registry.changed()) => if changed.is_err() { return },
+                changed = in_order(changes.changed()) => if changed.is_err() { return },
             }
         }
     }
 
     async fn is_nearly_full(&self) -> bool {
-        let reserve = self.node.log().space_reserve_bytes().max(self.engine.disk_usage().reserve_bytes);
+        let reserve =
+            self.store.node.log().space_reserve_bytes().max(self.store.engine.disk_usage().reserve_bytes);
         let (parts, was_full) = (["log", "kv"].map(|part| self.data_dir.join(part)), self.site.low_space);
         let is_full = move |space: fs::Space| {
             let bound = nearly_full_below(space.capacity_bytes, reserve);
@@ -134,7 +130,7 @@ impl SiteReporter {
     ) -> BTreeMap<u64, u64> {
         let before = std::mem::take(counters);
         let mut weights = Vec::new();
-        for keyspace in self.engine.keyspaces() {
+        for keyspace in self.store.engine.keyspaces() {
             let group = keyspace.group().0;
             let can_move = |record: &GroupRecord| registry.target_voters(record) < registry.stores.len();
             if !registry.groups.get(&group).is_some_and(can_move) {

@@ -18,8 +18,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use pontoon_kv::{Command, Engine, Keyspace, STATE_HASH_VERSION, StateHash, StoreError};
-use pontoon_node::Node;
+use pontoon_kv::{Command, Keyspace, STATE_HASH_VERSION, StateHash, StoreError};
 use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
@@ -28,13 +27,14 @@ use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
 use pontoon_proto::peer::v1::{ReplaceRequest, StateHashOutcome, StateHashRequest};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
-use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use self::schedule::Schedule;
 use self::verdict::{Verdict, majority_verdict};
+
+use crate::handle::StoreHandle;
 
 mod schedule;
 mod service;
@@ -148,49 +148,29 @@ impl Starts {
     }
 }
 
-/// Compares the replicas of the groups that this store leads.
-#[derive(Clone, Debug)]
-pub struct Comparer {
-    /// This store's node.
-    pub node: Node,
-    /// The key-value engine that holds the state-machine data of this store's replicas.
-    pub engine: Engine,
-    /// The registry, which lists each group's replicas.
-    pub registry: watch::Receiver<Arc<Registry>>,
-    /// The cluster's id.
-    pub cluster: u64,
-}
-
-impl Comparer {
-    /// Compares the replicas of the groups that this store leads, until `stop` is cancelled.
-    pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let Self { node, engine, registry, cluster, .. } = self;
-        ComparerState { node, engine, registry, cluster, lines: Arc::default() }.compare_all(stop).boxed()
-    }
+/// Compares the replicas of the groups that this store leads, until `stop` is cancelled.
+pub(crate) fn run(store: StoreHandle, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Comparer { store, lines: Arc::default() }.compare_all(stop).boxed()
 }
 
 type PeerClients = BTreeMap<StoreId, ReplicasClient<Channel>>;
 
-/// The state of a running [`Comparer`].
 #[derive(Clone, Debug)]
-struct ComparerState {
-    node: Node,
-    engine: Engine,
-    registry: watch::Receiver<Arc<Registry>>,
-    cluster: u64,
+struct Comparer {
+    store: StoreHandle,
     /// Cached peer clients, kept while comparisons are running.
     lines: Arc<Mutex<PeerClients>>,
 }
 
-impl ComparerState {
+impl Comparer {
     async fn compare_all(self, stop: CancellationToken) {
         let mut compared = BTreeMap::new();
         let mut running = JoinSet::new();
         let mut busy = BTreeSet::new();
         let mut starts = Starts::default();
-        let (mut schedule, changed) = (Schedule::default(), self.node.changed_groups());
-        let mut before = Arc::clone(&self.registry.borrow());
-        let mut changes = self.registry.clone();
+        let (mut schedule, changed) = (Schedule::default(), self.store.node.changed_groups());
+        let mut before = self.store.registry();
+        let mut changes = self.store.registry.clone();
         changes.mark_changed();
         let mut next = tokio::time::Instant::now() + POLL_INTERVAL;
         loop {
@@ -204,7 +184,7 @@ impl ComparerState {
                     continue;
                 }
             }
-            let registry = Arc::clone(&self.registry.borrow());
+            let registry = self.store.registry();
             schedule.add(changed.take().into_keys());
             if !Arc::ptr_eq(&before, &registry) {
                 schedule.add(
@@ -216,8 +196,8 @@ impl ComparerState {
                 before = Arc::clone(&registry);
             }
             // Clear the warnings of groups that this store no longer leads. The new leader compares them itself.
-            for group in self.node.diverged_groups().into_keys().filter(|group| !self.leads(*group)) {
-                self.node.set_divergence(group, None);
+            for group in self.store.node.diverged_groups().into_keys().filter(|group| !self.leads(*group)) {
+                self.store.node.set_divergence(group, None);
             }
             for (n, group) in (1_usize..).zip(schedule.take(Instant::now())) {
                 if n.is_multiple_of(GROUPS_PER_YIELD) {
@@ -235,7 +215,7 @@ impl ComparerState {
                 }
                 // Use the commit index in place of the applied index. The applied index reaches it shortly,
                 // but without a change notification that would make this task check the group again.
-                let applied = self.node.progress(group).map_or(LogIndex::ZERO, |(commit, _)| commit);
+                let applied = self.store.node.progress(group).map_or(LogIndex::ZERO, |(commit, _)| commit);
                 let about = Inputs::of(&registry, record, applied);
                 let (last, now) = (compared.get(&group), Instant::now());
                 if !about.is_due(last, now) {
@@ -246,7 +226,7 @@ impl ComparerState {
                 }
                 if last.is_none()
                     && starts.precede(record)
-                    && !self.engine.keyspace(group).is_some_and(|k| is_alarmed(&k))
+                    && !self.store.engine.keyspace(group).is_some_and(|k| is_alarmed(&k))
                 {
                     compared.insert(group, Compared { about, outcome: Outcome::Same, at: now });
                     continue;
@@ -277,23 +257,23 @@ impl ComparerState {
     }
 
     fn leads(&self, group: GroupId) -> bool {
-        self.node.leads(group)
+        self.store.node.leads(group)
     }
 
     /// Compares the replicas of a group, and repairs a replica or changes the alarm as needed.
     async fn compare_and_repair(&self, record: &GroupRecord) -> Outcome {
         let group = record.id();
-        let Some(keyspace) = self.engine.keyspace(group) else { return Outcome::Unsettled };
+        let Some(keyspace) = self.store.engine.keyspace(group) else { return Outcome::Unsettled };
         let Some((verdict, _)) = self.compare(record, &keyspace).await else { return Outcome::Unsettled };
         match verdict {
             Verdict::Same => {
-                self.node.set_divergence(group, None);
+                self.store.node.set_divergence(group, None);
                 self.clear_alarm(&keyspace).await;
                 return Outcome::Same;
             }
             // The group has diverged before, so the missing hash may be that of a replica that is still
             // fetching a new state. Compare again soon.
-            Verdict::Unknown if self.node.diverged_groups().contains_key(&group) => {
+            Verdict::Unknown if self.store.node.diverged_groups().contains_key(&group) => {
                 return Outcome::Unsettled;
             }
             Verdict::Unknown => return Outcome::Unknown,
@@ -312,7 +292,7 @@ impl ComparerState {
                     record.name
                 );
                 tracing::error!(%group, name = record.name, %index, for_good, "{what}");
-                self.node.set_divergence(group, Some(what));
+                self.store.node.set_divergence(group, Some(what));
                 if for_good {
                     self.change_alarm(group, AlarmAction::Activate).await;
                 }
@@ -331,11 +311,11 @@ impl ComparerState {
             names.join(" and ")
         );
         tracing::error!(%group, name = record.name, stores = names.join(","), %index, "{what}");
-        self.node.set_divergence(group, Some(what.clone()));
-        if wrong.contains(&self.node.store()) {
+        self.store.node.set_divergence(group, Some(what.clone()));
+        if wrong.contains(&self.store.node.store()) {
             let successor = record.voters().map(|r| StoreId(r.store)).find(|store| !wrong.contains(store));
-            let replaced = match self.node.try_transfer_leadership(group, successor).await {
-                Ok(_) => self.node.try_replace_state(group, what).await,
+            let replaced = match self.store.node.try_transfer_leadership(group, successor).await {
+                Ok(_) => self.store.node.try_replace_state(group, what).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = replaced {
@@ -346,7 +326,7 @@ impl ComparerState {
         for replica in record.replicas.iter().filter(|r| wrong.contains(&StoreId(r.store))) {
             let store = StoreId(replica.store);
             let request = ReplaceRequest {
-                cluster: self.cluster,
+                cluster: self.store.header.cluster,
                 group: group.0,
                 replica_number: replica.number,
                 index: index.0,
@@ -368,13 +348,13 @@ impl ComparerState {
         let voters = record.voters().map(|r| StoreId(r.store)).collect();
         let mut ahead = 0;
         for _ in 0..ATTEMPTS_MAX {
-            let commit = self.node.progress(group)?.0;
+            let commit = self.store.node.progress(group)?.0;
             let index = LogIndex(commit.0 + ahead);
             match self.hashes(record, keyspace, index).await {
                 Ok(hashes) if self.leads(group) => return Some((majority_verdict(&voters, &hashes), index)),
                 Ok(_) => return None,
                 Err(HashMiss::Passed) => {
-                    let since = self.node.progress(group)?.0.0.saturating_sub(commit.0);
+                    let since = self.store.node.progress(group)?.0.0.saturating_sub(commit.0);
                     ahead = (2 * ahead).max(4 * since).max(16);
                 }
                 Err(HashMiss::Behind) => ahead /= 4,
@@ -409,7 +389,7 @@ impl ComparerState {
         keyspace: &Arc<Keyspace>,
         index: LogIndex,
     ) -> (StoreId, Result<Option<u64>, HashMiss>) {
-        let hash = if store == self.node.store() {
+        let hash = if store == self.store.node.store() {
             own_hash(keyspace, index).await
         } else {
             self.ask(store, keyspace.group(), index).await
@@ -420,7 +400,7 @@ impl ComparerState {
     /// Requests a peer's hash. Returns `None` if the peer is unavailable or does not support this hash version.
     async fn ask(&self, store: StoreId, group: GroupId, index: LogIndex) -> Result<Option<u64>, HashMiss> {
         let request = StateHashRequest {
-            cluster: self.cluster,
+            cluster: self.store.header.cluster,
             group: group.0,
             index: index.0,
             hash_version: STATE_HASH_VERSION,
@@ -445,7 +425,7 @@ impl ComparerState {
     }
 
     fn client(&self, store: StoreId) -> Option<ReplicasClient<Channel>> {
-        let transport = self.node.transport();
+        let transport = self.store.node.transport();
         transport.peer_address(store)?;
         Some(
             self.lines()
@@ -456,7 +436,7 @@ impl ComparerState {
     }
 
     fn name_of(&self, store: StoreId) -> String {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         registry.stores.get(&store.0).map_or_else(|| store.to_string(), |store| store.name.clone())
     }
 
@@ -474,7 +454,7 @@ impl ComparerState {
             member_id: ALARM_MEMBER_ID,
             alarm: AlarmType::Corrupt.into(),
         };
-        if let Err(error) = self.node.propose(group, Command::Alarm(request).encode()).await {
+        if let Err(error) = self.store.node.propose(group, Command::Alarm(request).encode()).await {
             tracing::warn!(%group, %error, ?action, "cannot change the alarm CORRUPT");
         }
     }

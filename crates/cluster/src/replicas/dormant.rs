@@ -6,7 +6,6 @@
 //! therefore sends the log positions of its dormant replicas to the other stores.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -19,9 +18,9 @@ use pontoon_proto::peer::v1::dormant_client::DormantClient;
 use pontoon_proto::peer::v1::dormant_server::Dormant;
 use pontoon_proto::peer::v1::{PositionsReply, PositionsRequest};
 use pontoon_raft_core::types::{GroupId, StoreId};
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
+use crate::handle::StoreHandle;
 use crate::membership::driver::{is_settled, observed};
 use crate::net::rpc;
 use crate::replicas::directory::KeyspaceDirectory;
@@ -96,16 +95,14 @@ pub fn without_quorum(node: &Node, registry: &Registry) -> Vec<GroupId> {
 /// Exchanges the log positions of dormant replicas with the other stores.
 #[derive(Clone, Debug)]
 pub struct Positions {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
-    cluster: u64,
+    store: StoreHandle,
 }
 
 impl Positions {
     /// Creates the service.
     #[must_use]
-    pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, cluster: u64) -> Self {
-        Self { node, registry, cluster }
+    pub fn new(store: StoreHandle) -> Self {
+        Self { store }
     }
 
     /// Sends the log positions of this store's dormant replicas to all other stores. Completes when each
@@ -114,11 +111,14 @@ impl Positions {
     pub fn send_to_all(self) -> BoxFuture<'static, ()> {
         async move {
             // Wait for a current registry, because the copy on disk may lack some stores.
-            while self.node.dormant_count() > 0 && self.node.read_barrier(META_GROUP).await.is_err() {
+            while self.store.node.dormant_count() > 0
+                && self.store.node.read_barrier(META_GROUP).await.is_err()
+            {
                 tokio::time::sleep(RETRY).await;
             }
-            let stores: Vec<_> = self.registry.borrow().stores.values().map(|store| store.id()).collect();
-            let others = stores.into_iter().filter(|store| *store != self.node.store());
+            let stores: Vec<_> =
+                self.store.registry.borrow().stores.values().map(|store| store.id()).collect();
+            let others = stores.into_iter().filter(|store| *store != self.store.node.store());
             join_all(others.map(|store| self.send_with_retries(store))).await;
         }
         .boxed()
@@ -127,19 +127,24 @@ impl Positions {
     /// Returns the local dormant replicas that lack entries which a reachable store has. A store that does not respond within
     /// [`COMPARE_TIMEOUT`] is skipped.
     pub(crate) async fn behind(&self) -> BTreeSet<GroupId> {
-        if self.node.dormant_count() == 0 {
+        if self.store.node.dormant_count() == 0 {
             return BTreeSet::new();
         }
-        let others =
-            observed(&self.node).alive.into_iter().map(StoreId).filter(|it| *it != self.node.store());
+        let others = observed(&self.store.node)
+            .alive
+            .into_iter()
+            .map(StoreId)
+            .filter(|it| *it != self.store.node.store());
         let replies =
             join_all(others.map(|store| tokio::time::timeout(COMPARE_TIMEOUT, self.send_positions(store))));
         replies.await.into_iter().flatten().flatten().flatten().collect()
     }
 
     async fn send_with_retries(&self, store: StoreId) {
-        while self.node.dormant_count() > 0 && self.registry.borrow().stores.contains_key(&store.0) {
-            if observed(&self.node).alive.contains(&store.0) {
+        while self.store.node.dormant_count() > 0
+            && self.store.registry.borrow().stores.contains_key(&store.0)
+        {
+            if observed(&self.store.node).alive.contains(&store.0) {
                 match self.send_positions(store).await {
                     Err(status) => {
                         tracing::debug!(%store, %status, "cannot send the positions of dormant replicas yet");
@@ -154,14 +159,16 @@ impl Positions {
     /// Sends the last log indexes of this store's dormant (unopened) replicas to `store`. Returns the groups
     /// in which that store is ahead.
     async fn send_positions(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
-        let mut client = DormantClient::new(self.node.transport().channel(store));
+        let mut client = DormantClient::new(self.store.node.transport().channel(store));
         let (mut from, mut behind) = (GroupId(0), Vec::new());
         loop {
-            let some = self.node.dormant_groups(from, GROUPS_PER_REQUEST_MAX);
+            let some = self.store.node.dormant_groups(from, GROUPS_PER_REQUEST_MAX);
             let Some((last, _)) = some.last() else { return Ok(behind) };
             from = GroupId(last.0 + 1);
             let (groups, indexes) = some.into_iter().map(|(group, index)| (group.0, index.0)).unzip();
-            let reply = client.positions(PositionsRequest { cluster: self.cluster, groups, indexes }).await?;
+            let reply = client
+                .positions(PositionsRequest { cluster: self.store.header.cluster, groups, indexes })
+                .await?;
             behind.extend(reply.into_inner().behind.into_iter().map(GroupId));
         }
     }
@@ -174,20 +181,20 @@ impl Dormant for Positions {
         request: Request<PositionsRequest>,
     ) -> Result<Response<PositionsReply>, Status> {
         let PositionsRequest { cluster, groups, indexes } = request.into_inner();
-        rpc::check_cluster(self.cluster, cluster)?;
+        rpc::check_cluster(self.store.header.cluster, cluster)?;
         let mut behind = Vec::new();
         for (group, index) in groups.into_iter().map(GroupId).zip(indexes) {
             // Check the dormant replicas before the open ones, so that a replica that is opened in between is
             // not missed.
-            let dormant = self.node.dormant_groups(group, 1).pop().filter(|(found, _)| *found == group);
-            let own = dormant.map(|(_, last)| last).or_else(|| Some(self.node.progress(group)?.0));
+            let dormant = self.store.node.dormant_groups(group, 1).pop().filter(|(found, _)| *found == group);
+            let own = dormant.map(|(_, last)| last).or_else(|| Some(self.store.node.progress(group)?.0));
             if own.is_some_and(|own| own.0 > index) {
                 behind.push(group.0);
             }
             // Wake the local dormant replica if its last index differs from the sender's. Comparing indexes
             // is enough: a dormant replica has applied its entire log, so equal indexes imply equal entries.
-            if self.node.dormant_at(group).is_some_and(|own| own.0 != index) {
-                self.node.wake(group, Need::Soon);
+            if self.store.node.dormant_at(group).is_some_and(|own| own.0 != index) {
+                self.store.node.wake(group, Need::Soon);
                 tokio::time::sleep(WAKE_INTERVAL).await;
             }
         }

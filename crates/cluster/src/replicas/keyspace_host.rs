@@ -1,7 +1,6 @@
 //! The server's side of the reconciler (`pontoon_node::reconcile`): keyspaces and logs in the engine, and their directory.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use anyhow::Context as _;
 use pontoon_kv::Engine;
@@ -11,43 +10,43 @@ use pontoon_node::state_machine::{MachineError, StateMachine};
 use pontoon_node::{Need, Node};
 use pontoon_raft_core::types::GroupId;
 
-use crate::replicas::directory::{Hosted, KeyspaceDirectory};
+use crate::handle::Components;
+use crate::handle::StoreHandle;
+use crate::replicas::directory::Hosted;
 use crate::replicas::dormant;
 
 pub(crate) struct KeyspaceHost {
-    pub(crate) node: Node,
-    pub(crate) engine: Engine,
-    pub(crate) directory: Arc<KeyspaceDirectory>,
+    pub(crate) store: StoreHandle,
 }
 
 impl Host for KeyspaceHost {
     fn node(&self) -> &Node {
-        &self.node
+        &self.store.node
     }
 
     fn is_open(&self, group: GroupId) -> bool {
-        self.directory.is_open(group)
+        self.store.directory.is_open(group)
     }
 
     fn stays_closed(&self, record: &GroupRecord) -> bool {
-        dormant::stays(&self.node, record)
+        dormant::stays(&self.store.node, record)
     }
 
     /// Reopening a keyspace that was just soft-deleted ends its streams, so that their clients learn that it is gone.
     fn must_reopen(&self, record: &GroupRecord) -> bool {
-        self.directory.is_newly_deleted(record)
+        self.store.directory.is_newly_deleted(record)
     }
 
     fn take_urgent(&self) -> BTreeSet<GroupId> {
-        self.directory.take_asked()
+        self.store.directory.take_asked()
     }
 
     fn unlisted(&self, registry: &Registry) -> Vec<GroupId> {
-        self.directory.groups_not_in(registry)
+        self.store.directory.groups_not_in(registry)
     }
 
     fn open(&self, placed: &[Placed]) -> Vec<Result<(), HostError>> {
-        let Self { node, engine, directory } = self;
+        let Components { node, engine, directory, .. } = &*self.store;
         let open_state = |Placed { record, has_leftover, .. }: &Placed| {
             let group = record.id();
             // A new replica's place in the engine can lie in the range of a damaged page.
@@ -66,31 +65,31 @@ impl Host for KeyspaceHost {
     }
 
     fn states(&self) -> Result<Vec<GroupId>, HostError> {
-        Ok(self.engine.groups()?)
+        Ok(self.store.engine.groups()?)
     }
 
     fn destroy_states(&self, groups: &[GroupId]) -> Result<(), HostError> {
-        Ok(self.engine.destroy_keyspaces(groups)?)
+        Ok(self.store.engine.destroy_keyspaces(groups)?)
     }
 
     fn notify(&self, event: Event<'_>) {
         let retention = |record: &GroupRecord| record.settings.as_ref().and_then(|it| it.auto_compaction);
         match event {
             Event::Changed { before, now } if retention(before) != retention(now) => {
-                self.node.wake(now.id(), Need::Soon);
-                self.engine.retention_changed(now.id());
+                self.store.node.wake(now.id(), Need::Soon);
+                self.store.engine.retention_changed(now.id());
             }
             Event::Changed { .. } => {}
             // Other stores serve the requests of a replica that cannot be opened.
             Event::Followed(record) | Event::Unopened(record, _) => {
-                self.directory.follow(record, self.node.store());
+                self.store.directory.follow(record, self.store.node.store());
             }
             // The entry of a dormant keyspace may come from an older registry, and route requests to another store.
-            Event::Unused(group) => self.directory.remove(group),
-            Event::Closing(group) => self.directory.closing(group),
-            Event::Destroying(group) => self.directory.destroying(group),
-            Event::Destroyed(group) => self.directory.destroyed(group),
-            Event::Swept(is_swept) => self.directory.set_swept(is_swept),
+            Event::Unused(group) => self.store.directory.remove(group),
+            Event::Closing(group) => self.store.directory.closing(group),
+            Event::Destroying(group) => self.store.directory.destroying(group),
+            Event::Destroyed(group) => self.store.directory.destroyed(group),
+            Event::Swept(is_swept) => self.store.directory.set_swept(is_swept),
         }
     }
 }

@@ -13,16 +13,19 @@ use pontoon_proto::v1::store_purges::State;
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 
+use crate::handle::StoreHandle;
 use crate::startup::lost_log;
 
 /// The delay before a failed deletion of the quarantined log is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Removes deleted groups from the log and the engine, until the registry stops.
-pub(crate) async fn erase_deleted(node: Node, engine: Engine, registry: watch::Receiver<Arc<Registry>>) {
-    let engine = &engine;
-    purge::run(node, registry, |groups, urgent_at| async move { Ok(engine.erase(groups, urgent_at).await?) })
-        .await;
+pub(crate) async fn erase_deleted(store: StoreHandle) {
+    let engine = &store.engine;
+    purge::run(store.node.clone(), store.registry.clone(), |groups, urgent_at| async move {
+        Ok(engine.erase(groups, urgent_at).await?)
+    })
+    .await;
 }
 
 /// Deletes the log that an earlier store has left in `dir` as soon as the cluster has purged any group, because that log may

@@ -11,20 +11,19 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
-use pontoon_kv::Engine;
 use pontoon_node::meta::{META_GROUP, Registry, StoreRecord, StoreState, meta_command};
 use pontoon_node::reconcile::{self, Host};
-use pontoon_node::{DriverStep, LogDigest, Node};
+use pontoon_node::{DriverStep, LogDigest};
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::handle::StoreHandle;
 use crate::membership::join::JoinNote;
 use crate::net::address_book::AddressBook;
 use crate::registry::change_registry;
-use crate::replicas::directory::KeyspaceDirectory;
 use crate::replicas::force::FollowedRecovery;
 use crate::replicas::keyspace_host::KeyspaceHost;
 use crate::replicas::reopen_backoff::ReopenBackoff;
@@ -40,13 +39,7 @@ static REOPENED: LogDigest = LogDigest::new("reopening more replicas whose state
 #[derive(Debug)]
 pub struct Reconciler {
     /// This store.
-    pub node: Node,
-    /// The key-value engine that holds the state-machine data of this store's replicas.
-    pub engine: Engine,
-    /// The directory of the groups that this store serves.
-    pub directory: Arc<KeyspaceDirectory>,
-    /// The registry, which holds the desired state.
-    pub registry: watch::Receiver<Arc<Registry>>,
+    pub store: StoreHandle,
     /// This store's name, addresses and start counter, which it announces to the registry.
     pub own: StoreRecord,
     /// The peer address book.
@@ -79,11 +72,14 @@ impl Reconciler {
     }
 
     async fn reconcile(mut self, stop: CancellationToken) {
+        let mut changes = self.store.registry.clone();
         let host = self.host();
         loop {
-            let registry = Arc::clone(&self.registry.borrow_and_update());
-            let swapped = swap_states(&self.node, self.engine.damage(), &self.directory).await;
-            let forced = self.followed.recovery.follow(&self.node, &self.directory, &registry).await;
+            let registry = Arc::clone(&changes.borrow_and_update());
+            let swapped =
+                swap_states(&self.store.node, self.store.engine.damage(), &self.store.directory).await;
+            let forced =
+                self.followed.recovery.follow(&self.store.node, &self.store.directory, &registry).await;
             swapped.into_iter().chain(forced).for_each(|group| self.followed.replicas.check_again(group));
             let all_closed = self.close_stopped().await && !self.followed.recovery.is_behind(&registry);
             let complete = self.follow(&registry).await && all_closed;
@@ -91,7 +87,7 @@ impl Reconciler {
             loop {
                 pontoon_platform::select! {
                     () = stop.cancelled() => return,
-                    changed = in_order(self.registry.changed()) => if changed.is_err() { return },
+                    changed = in_order(changes.changed()) => if changed.is_err() { return },
                     changed = self.advertised.changed() => {
                         if changed.is_err() {
                             return;
@@ -100,9 +96,9 @@ impl Reconciler {
                         self.followed.stores = None;
                     }
                     changed = in_order(self.stopped.changed()) => if changed.is_err() { return },
-                    () = self.directory.until_swap_requested() => {}
+                    () = self.store.directory.until_swap_requested() => {}
                     Some(()) = OptionFuture::from(retry.map(tokio::time::sleep_until)) => {}
-                    () = self.node.until_woken() => {
+                    () = self.store.node.until_woken() => {
                         self.followed.replicas.open_woken(&host, &registry).await;
                         if !self.followed.replicas.is_complete() {
                             retry.get_or_insert_with(|| tokio::time::Instant::now() + RETRY);
@@ -116,8 +112,7 @@ impl Reconciler {
     }
 
     fn host(&self) -> Arc<dyn Host> {
-        let (node, engine, directory) = (self.node.clone(), self.engine.clone(), Arc::clone(&self.directory));
-        Arc::new(KeyspaceHost { node, engine, directory })
+        Arc::new(KeyspaceHost { store: self.store.clone() })
     }
 
     /// Closes the replicas whose state machines have failed, so that they are reopened and catch up from the
@@ -125,7 +120,7 @@ impl Reconciler {
     /// nothing if the whole store has failed.
     async fn close_stopped(&mut self) -> bool {
         let stopped = self.stopped.borrow_and_update().clone();
-        if stopped.is_empty() || fatal_errors::failure(&self.node, &self.engine).is_some() {
+        if stopped.is_empty() || fatal_errors::failure(&self.store.node, &self.store.engine).is_some() {
             return true;
         }
         let mut complete = true;
@@ -137,10 +132,10 @@ impl Reconciler {
             if REOPENED.should_log() {
                 tracing::warn!(%group, "reopening a replica whose state machine has failed");
             }
-            self.directory.closing(group);
-            self.node.reset_group(group).await;
+            self.store.directory.closing(group);
+            self.store.node.reset_group(group).await;
             self.followed.replicas.check_again(group);
-            let damage = self.engine.damage();
+            let damage = self.store.engine.damage();
             if self.revivals.has_failed_again(group) && damage.state(group).is_none() {
                 damage.report_failing(group);
             }
@@ -175,10 +170,10 @@ impl Reconciler {
 
     /// Dials exactly the peers that the registry lists.
     pub fn dial(&self, registry: &Registry) {
-        let transport = self.node.transport();
+        let transport = self.store.node.transport();
         let advertised = self.advertised.borrow().clone();
         for store in registry.stores.values().filter(|s| s.store != self.own.store) {
-            if store.state() == StoreState::Reserved || self.node.is_removed(store.id()) {
+            if store.state() == StoreState::Reserved || self.store.node.is_removed(store.id()) {
                 continue;
             }
             let address = self.whereabouts.of(store, advertised.get(&store.id()));
@@ -186,7 +181,7 @@ impl Reconciler {
                 transport.set_peer(store.id(), address);
             }
         }
-        reconcile::follow_removed_stores(&self.node, registry);
+        reconcile::follow_removed_stores(&self.store.node, registry);
     }
 
     /// Removes the `JOIN` file once this store is a member.
@@ -197,7 +192,7 @@ impl Reconciler {
             return;
         }
         let remove = || JoinNote::remove(&self.data_dir);
-        if let Err(error) = self.node.failures().around(DriverStep::ForgetJoin, remove) {
+        if let Err(error) = self.store.node.failures().around(DriverStep::ForgetJoin, remove) {
             tracing::warn!(%error, "cannot remove the JOIN file");
         }
     }
@@ -207,7 +202,7 @@ impl Reconciler {
     async fn learn_starts(&self, registry: &Registry) {
         let starts: Vec<_> =
             registry.stores.values().map(|s| (StoreId(s.store), s.lineage, s.start)).collect();
-        let node = self.node.clone();
+        let node = self.store.node.clone();
         let learned = spawn_blocking(move || {
             for (store, lineage, start) in starts {
                 node.learn_start(store, lineage, start);
@@ -224,7 +219,7 @@ impl Reconciler {
         if *known == own {
             return true;
         }
-        let (node, change) = (self.node.clone(), meta_command::Change::AnnounceStore(self.own.clone()));
+        let (node, change) = (self.store.node.clone(), meta_command::Change::AnnounceStore(self.own.clone()));
         let host = self.host();
         match self
             .followed
@@ -234,7 +229,7 @@ impl Reconciler {
         {
             Ok(reply) if reply.error.is_empty() => true,
             Ok(reply) if reply.removed => {
-                self.node.mark_removed(reply.error);
+                self.store.node.mark_removed(reply.error);
                 true
             }
             Ok(reply) => {

@@ -22,18 +22,19 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
+use pontoon_kv::StoreError;
 use pontoon_kv::repair::{Damage, DamagedState};
-use pontoon_kv::{Engine, StoreError};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
-use pontoon_node::{LogDamage, LogDigest, Node};
+use pontoon_node::{LogDamage, LogDigest};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 pub(crate) use self::peers::intact_here;
-use crate::replicas::directory::{KeyspaceDirectory, Swap};
+use crate::handle::StoreHandle;
+use crate::replicas::directory::Swap;
 use crate::replicas::reopen_backoff::ReopenBackoff;
 
 /// The pause after a round that has changed something. It doubles while nothing changes.
@@ -58,15 +59,7 @@ static REPAIRED: LogDigest = LogDigest::new("more damaged states are repaired");
 #[derive(Clone, Debug)]
 pub struct Repairer {
     /// This store.
-    pub node: Node,
-    /// The key-value engine.
-    pub engine: Engine,
-    /// The registry, which names the groups and their voters.
-    pub registry: watch::Receiver<Arc<Registry>>,
-    /// The directory through which the reconciler is asked to swap a replica's state.
-    pub directory: Arc<KeyspaceDirectory>,
-    /// The cluster id.
-    pub cluster: u64,
+    pub store: StoreHandle,
     /// The time from the start of one scrub to the next; `None` disables the scrub.
     pub scrub_interval: Option<Duration>,
 }
@@ -109,19 +102,19 @@ impl Repairer {
         let mut known = Vec::new();
         loop {
             tokio::time::sleep(PAUSE_MAX).await;
-            let (damage, registry) = (self.node.log_damage(), Arc::clone(&self.registry.borrow()));
+            let (damage, registry) = (self.store.node.log_damage(), self.store.registry());
             for LogDamage { file, what, groups } in damage.iter().filter(|damage| !known.contains(*damage)) {
                 let names = groups.iter().filter_map(|group| Some(registry.group(*group)?.name.as_str()));
                 let names: Vec<_> = names.take(NAMES_LOGGED_MAX).collect();
                 tracing::error!(file, what, groups = groups.len(), ?names, "repairing a damaged file");
             }
             known = damage;
-            self.node.repair_log().await;
+            self.store.node.repair_log().await;
         }
     }
 
     async fn handle_states(&self) {
-        let damage = self.engine.damage();
+        let damage = self.store.engine.damage();
         let mut rounds = Rounds {
             repairs: BTreeMap::new(),
             scans: JoinSet::new(),
@@ -133,7 +126,8 @@ impl Repairer {
         let mut pause = PAUSE_MAX;
         loop {
             let failing = damage.take_failing();
-            let has_work = self.engine.is_suspect() || !failing.is_empty() || !rounds.repairs.is_empty();
+            let has_work =
+                self.store.engine.is_suspect() || !failing.is_empty() || !rounds.repairs.is_empty();
             let has_changed = has_work && self.round(&mut rounds, failing).await;
             pause = if has_changed { PAUSE_MIN } else { (2 * pause).min(PAUSE_MAX) };
             pontoon_platform::select! {
@@ -145,10 +139,11 @@ impl Repairer {
 
     /// Advances every repair by one step. Returns whether anything has changed.
     async fn round(&self, rounds: &mut Rounds, failing: BTreeSet<GroupId>) -> bool {
-        let log = self.node.log().clone();
+        let log = self.store.node.log().clone();
         let groups = move || log.groups().into_iter().filter(|group| *group != META_GROUP).collect();
-        blocking(self.engine.damage(), "check for damaged pages", move |damage| damage.review(groups)).await;
-        let registry = Arc::clone(&self.registry.borrow());
+        blocking(self.store.engine.damage(), "check for damaged pages", move |damage| damage.review(groups))
+            .await;
+        let registry = self.store.registry();
         let mut has_changed = self.follow_states(rounds, &registry);
         while let Some(Ok((group, has_failed))) = rounds.scans.try_join_next() {
             rounds.scanned.remove(&group);
@@ -159,13 +154,14 @@ impl Repairer {
         }
         if rounds.repairs.is_empty() && failing.is_empty() {
             if self.has_all_states() {
-                blocking(self.engine.damage(), "delete lost states", |damage| damage.finish_all()).await;
+                blocking(self.store.engine.damage(), "delete lost states", |damage| damage.finish_all())
+                    .await;
             }
             return has_changed;
         }
         let sources =
             self.intact_peers(&registry, rounds.repairs.keys().chain(&failing).copied().collect()).await;
-        let (now, lost) = (Instant::now(), BTreeSet::from_iter(self.node.lost_states()));
+        let (now, lost) = (Instant::now(), BTreeSet::from_iter(self.store.node.lost_states()));
         let mut transfers = Vec::new();
         for (&group, repair) in &mut rounds.repairs {
             let source = sources.get(&group).copied();
@@ -186,21 +182,21 @@ impl Repairer {
                 if !lost.contains(&group) {
                     let finish = move |damage: &Damage| damage.finish(group);
                     scan(
-                        blocking(self.engine.damage(), "verify a repaired state", finish)
+                        blocking(self.store.engine.damage(), "verify a repaired state", finish)
                             .map(|_| false)
                             .boxed(),
                     );
                 } else if now.duration_since(repair.had_source) >= TAKE_BACK_DELAY {
-                    self.directory.request_swap(group, Swap::TakeBack);
+                    self.store.directory.request_swap(group, Swap::TakeBack);
                     repair.had_source = now;
                 }
                 continue;
             }
-            let is_handing_over = source.is_some() && self.node.leads(group);
+            let is_handing_over = source.is_some() && self.store.node.leads(group);
             if is_handing_over {
-                transfers.push(self.node.try_transfer_leadership(group, source));
+                transfers.push(self.store.node.try_transfer_leadership(group, source));
             }
-            let log = self.node.log();
+            let log = self.store.node.log();
             let has_complete_log = log.group(group).is_some_and(|it| it.snapshot.index == LogIndex::ZERO)
                 && log.damaged_entries().iter().all(|(damaged, _)| *damaged != group);
             let is_replaceable = source.is_some() || has_complete_log;
@@ -220,21 +216,21 @@ impl Repairer {
                 && rounds.backoff.is_due(group, now)
             {
                 let swap = if source.is_some() { Swap::Fetch } else { Swap::Replay };
-                self.directory.request_swap(group, swap);
+                self.store.directory.request_swap(group, swap);
                 has_changed = true;
             }
         }
         // A transfer that is refused is tried again in the next round.
         has_changed |= join_all(transfers).await.iter().any(Result::is_ok);
         for group in failing.into_iter().filter(|group| sources.contains_key(group)) {
-            self.directory.request_swap(group, Swap::Failing);
+            self.store.directory.request_swap(group, Swap::Failing);
         }
         has_changed
     }
 
     /// Repairs a keyspace in place, with the help of `peers`. Returns whether that has failed, without finding further damage.
     async fn mend(self, group: GroupId, peers: Vec<StoreId>) -> bool {
-        let (damage, mut lost) = (self.engine.damage(), None);
+        let (damage, mut lost) = (self.store.engine.damage(), None);
         let found = damage.found();
         if !peers.is_empty() {
             lost = blocking(damage.clone(), "list lost versions", move |it| it.lost_versions(group))
@@ -251,7 +247,7 @@ impl Repairer {
 
     /// Updates the list of repairs from the engine's damaged states, and logs the changes. Returns whether there are any.
     fn follow_states(&self, rounds: &mut Rounds, registry: &Registry) -> bool {
-        let (states, now, mut has_changed) = (self.engine.damage().states(), Instant::now(), false);
+        let (states, now, mut has_changed) = (self.store.engine.damage().states(), Instant::now(), false);
         let name = |group| registry.group(group).map_or("", |record| record.name.as_str());
         rounds.repairs.retain(|&group, _| {
             let is_repaired = !states.contains_key(&group);
@@ -276,7 +272,7 @@ impl Repairer {
     }
 
     fn has_all_states(&self) -> bool {
-        crate::startup::states::is_complete(&self.engine, &self.node)
+        crate::startup::states::is_complete(&self.store.engine, &self.store.node)
     }
 }
 

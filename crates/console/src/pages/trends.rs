@@ -48,9 +48,11 @@ pub(super) async fn trends(State(site): State<Site>, req: ApiRequest) -> ApiResu
     let mut stores = site.stores(&req.caller).await?;
     stores.retain(|store| wanted.is_none_or(|wanted| wanted == store.store));
     let reported = join_all(stores.iter().map(|store| of_store(&site, &req.caller, store))).await;
-    let mut all =
-        Trends { interval_ms: crate::INTERVAL.as_secs() * 1000, stores: Vec::new(), silent: Vec::new() };
+    let mut all = Trends { interval_ms: 0, stores: Vec::new(), silent: Vec::new() };
     for (store, reported) in stores.into_iter().zip(reported) {
+        if let Ok(reported) = &reported {
+            all.interval_ms = reported.interval_ms;
+        }
         match reported {
             Ok(reported) => all.stores.push(StoreSeries {
                 id: id(store.store),

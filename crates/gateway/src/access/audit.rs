@@ -40,7 +40,14 @@ pub struct Audited {
 impl Audited {
     /// Describes a call that has just arrived, for its audit record.
     pub(crate) fn new(caller: Option<Caller>, from: Option<SocketAddr>, call: &str, message: Bytes) -> Self {
-        Self { at: SystemTime::now(), caller, from, call: call.to_owned(), message, outcome: Ok(()) }
+        Self {
+            at: pontoon_platform::time::wall_clock(),
+            caller,
+            from,
+            call: call.to_owned(),
+            message,
+            outcome: Ok(()),
+        }
     }
 
     /// Sets the call's outcome from the status that it ended with.

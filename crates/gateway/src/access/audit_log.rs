@@ -12,18 +12,19 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::{JoinAttempt, JoinAudit};
 use pontoon_kv::outcome;
-use pontoon_node::Node;
-use pontoon_node::meta::{MetaReply, OperatorRole, Registry};
+use pontoon_node::meta::{MetaReply, OperatorRole};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use prost::Message as _;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::access::audit::{self, Audited, Auditor, Record};
@@ -72,9 +73,7 @@ pub struct AuditLog {
 struct Log {
     lines: Option<AuditLines>,
     stdout: fn(&str),
-    store: String,
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
+    store: StoreHandle,
     /// The KV service of the audit keyspace, while the [`AuditLogWriter`] runs.
     inside: Mutex<Option<InternalKv>>,
     /// The number of audit records that were dropped since the last one that was written.
@@ -109,7 +108,7 @@ impl Auditor for AuditLog {
                 return Ok(());
             }
             record.is_begun = true;
-            let lines = format::lines(record, Stage::Pending, &self.log.store, 0);
+            let lines = format::lines(record, Stage::Pending, &self.log.store.header.name, 0);
             self.log.store(Class::Change, record, &lines, BEGIN_TIMEOUT).await.map_err(|cause| {
                 let status = Status::unavailable(format!(
                     "pontoon: nothing was changed, because the audit log cannot be written: {}; try again, or make the change \
@@ -206,25 +205,21 @@ pub struct AuditLogWriter {
 }
 
 impl AuditLog {
-    /// Creates the audit log of the named store, and its background task. `lines` is the destination for log
+    /// Creates the audit log of a store, and its background task. `lines` is the destination for log
     /// collectors, and `stdout` writes one line to standard output.
     #[must_use]
     pub fn begin(
         lines: Option<AuditLines>,
         stdout: fn(&str),
-        store: String,
-        node: Node,
-        registry: watch::Receiver<Arc<Registry>>,
+        store: StoreHandle,
     ) -> (Arc<Self>, AuditLogWriter) {
         let (queue, refused) = mpsc::channel(QUEUED_MAX);
         let log = Arc::new(Log {
             lines,
             stdout,
+            outbox: Outbox::load(&store.node),
             store,
-            outbox: Outbox::load(&node),
             unwritten: Mutex::default(),
-            node,
-            registry,
             inside: Mutex::default(),
             lost: AtomicU64::new(0),
             written: AtomicU64::new(0),
@@ -258,7 +253,7 @@ impl AuditLogWriter {
         *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = Some(inside);
         let timeline = Timeline(Arc::clone(&self.log));
         let run = async move {
-            tokio::select! {
+            pontoon_platform::select! {
                 () = self.work() => {}
                 () = timeline.run() => {}
             }
@@ -268,7 +263,7 @@ impl AuditLogWriter {
 
     async fn work(&mut self) {
         loop {
-            tokio::select! {
+            pontoon_platform::select! {
                 audited = self.refused.recv() => {
                     let Some(audited) = audited else { return };
                     let class = match (&audited.outcome, &audited.caller) {
@@ -279,7 +274,7 @@ impl AuditLogWriter {
                     self.log.write(class, &audited.into()).await;
                 }
                 () = self.log.trim.notified() => {
-                    let now_ms = self.log.node.time_reached_ms(&self.log.registry.borrow());
+                    let now_ms = self.log.store.node.time_reached_ms(&self.log.store.registry.borrow());
                     if let Some(mut client) = self.log.client()
                         && let Err(status) = keyspace::trim(&mut client, now_ms).await
                     {
@@ -300,7 +295,7 @@ impl Drop for AuditLogWriter {
 
 impl Log {
     fn has_admin(&self) -> bool {
-        self.registry.borrow().operators.ask_for_login()
+        self.store.registry.borrow().operators.ask_for_login()
     }
 
     fn client(&self) -> Option<KvClient<InternalKv>> {
@@ -309,7 +304,8 @@ impl Log {
 
     /// Writes a finished record to the `--audit-log` destination and to the audit keyspace.
     async fn write(&self, class: Class, record: &Record) {
-        let lines = format::lines(record, Stage::Done, &self.store, self.lost.swap(0, Ordering::Relaxed));
+        let lines =
+            format::lines(record, Stage::Done, &self.store.header.name, self.lost.swap(0, Ordering::Relaxed));
         if let Some(collector) = self.lines.clone() {
             let (lines, stdout) = (lines.clone(), self.stdout);
             let write = move || lines.iter().try_for_each(|line| collector.write(line, stdout));
@@ -318,7 +314,7 @@ impl Log {
             *unwritten = (unwritten.0 + u64::from(error.is_some()), error.unwrap_or_default());
         }
         if class == Class::Change && record.audited.outcome.is_ok() {
-            self.record(timeline::change(record, &self.registry.borrow()));
+            self.record(timeline::change(record, &self.store.registry.borrow()));
         }
         if !record.is_begun && !self.has_admin() {
             return;
@@ -343,14 +339,14 @@ impl Log {
     ) -> Result<(), Status> {
         let started = Instant::now();
         for (part, line) in lines.iter().enumerate() {
-            let key = format::key(class, record, self.node.store().0, part);
+            let key = format::key(class, record, self.store.node.store().0, part);
             let put = PutRequest { key: key.into(), value: line.clone().into(), ..PutRequest::default() };
             loop {
                 let mut client =
                     self.client().ok_or_else(|| Status::unavailable("the store is starting or stopping"))?;
-                let registry = Arc::clone(&self.registry.borrow());
+                let registry = self.store.registry();
                 let attempt = async {
-                    keyspace::prepare(&self.node, &registry).await?;
+                    keyspace::prepare(&self.store.node, &registry).await?;
                     client.put(put.clone()).await
                 };
                 match attempt.await {

@@ -24,7 +24,7 @@ fn non_empty(name: &str) -> Option<Arc<str>> {
 /// operator tokens are removed from the request.
 pub(crate) fn identify(head: &mut Request<()>, policy: &Policy) {
     let identity = with_name(head.headers(), head.extensions(), |keyspace| {
-        let limits = policy.registry.borrow().group_named(keyspace)?.limits?;
+        let limits = policy.store.registry.borrow().group_named(keyspace)?.limits?;
         let direct = || of_connection(head, policy);
         limits.record_authors().then(|| forwarded(head).unwrap_or_else(direct))
     });

@@ -223,7 +223,7 @@ impl Changes {
             if !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user) {
                 self.policy.freshness.before_call(method.catch_up).await?;
             }
-            let decided_by = Arc::downgrade(&self.policy.registry.borrow());
+            let decided_by = Arc::downgrade(&self.policy.store.registry.borrow());
             let caller = self.policy.admit(&head, right)?;
             let streams = method.is_long_lived() && !is_bulk;
             let grant = streams.then(|| Grant::new(Arc::clone(&self.policy), decided_by, &head));

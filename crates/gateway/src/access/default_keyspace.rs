@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Request};
-use pontoon_cluster::KeyspaceDirectory;
+use pontoon_cluster::StoreHandle;
 use pontoon_kv::{CertificateUser, Keyspace, outcome};
-use pontoon_node::meta::{DEFAULT_GROUP, DEFAULT_NAME, Registry};
-use pontoon_node::{Need, Node};
+use pontoon_node::Need;
+use pontoon_node::meta::{DEFAULT_GROUP, DEFAULT_NAME};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::{AuthStatusRequest, AuthUserListRequest};
 use pontoon_proto::metadata::{FORWARDED, KEYSPACE};
 use pontoon_raft_core::types::StoreId;
-use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -35,9 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A store's view of the keyspace `default`.
 #[derive(Clone, Debug)]
 pub struct DefaultKeyspace {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
-    directory: Arc<KeyspaceDirectory>,
+    store: StoreHandle,
     relay: Relay,
     dialer: StoreDialer,
 }
@@ -55,13 +52,8 @@ pub(crate) struct State {
 impl DefaultKeyspace {
     /// Creates the view. `dialer` needs [tunnels](StoreDialer::through) if this store may lack a replica.
     #[must_use]
-    pub fn new(
-        node: Node,
-        registry: watch::Receiver<Arc<Registry>>,
-        directory: Arc<KeyspaceDirectory>,
-        dialer: StoreDialer,
-    ) -> Self {
-        Self { relay: Relay::new(registry.clone()), node, registry, directory, dialer }
+    pub fn new(store: StoreHandle, dialer: StoreDialer) -> Self {
+        Self { relay: Relay::new(store.registry.clone()), store, dialer }
     }
 
     /// Returns whether no key was ever written, and etcd's authentication is disabled. Closing the keyspace then locks no
@@ -77,7 +69,7 @@ impl DefaultKeyspace {
     /// Like [`Self::state`], and includes every acknowledged change if the keyspace has a quorum.
     pub(crate) async fn current(&self, caller: &Request<()>) -> Result<State, Status> {
         if self.local().is_some() {
-            let _ = timeout(BARRIER_TIMEOUT, self.node.read_barrier(DEFAULT_GROUP)).await;
+            let _ = timeout(BARRIER_TIMEOUT, self.store.node.read_barrier(DEFAULT_GROUP)).await;
         }
         self.state(caller).await
     }
@@ -93,9 +85,10 @@ impl DefaultKeyspace {
                         is_root: keyspace.is_root(caller.headers(), caller.extensions()),
                     };
                 }
-                self.node.wake(DEFAULT_GROUP, Need::Now);
-                let is_up =
-                    |store: &StoreId| *store != self.node.store() && self.node.transport().is_linked(*store);
+                self.store.node.wake(DEFAULT_GROUP, Need::Now);
+                let is_up = |store: &StoreId| {
+                    *store != self.store.node.store() && self.store.node.transport().is_linked(*store)
+                };
                 for store in self.voters().into_iter().filter(is_up) {
                     if let Ok(Ok(state)) = timeout(VOTER_TIMEOUT, Box::pin(self.ask(store, caller))).await {
                         return state;
@@ -114,13 +107,16 @@ impl DefaultKeyspace {
     }
 
     fn voters(&self) -> Vec<StoreId> {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         registry.group(DEFAULT_GROUP).iter().flat_map(|it| it.voters()).map(|it| StoreId(it.store)).collect()
     }
 
     /// Returns the local replica if it is a voter. A learner may not have received any state yet.
     fn local(&self) -> Option<Arc<Keyspace>> {
-        self.directory.keyspace(DEFAULT_GROUP).filter(|_| self.voters().contains(&self.node.store()))
+        self.store
+            .directory
+            .keyspace(DEFAULT_GROUP)
+            .filter(|_| self.voters().contains(&self.store.node.store()))
     }
 
     async fn ask(&self, store: StoreId, caller: &Request<()>) -> Result<State, Status> {

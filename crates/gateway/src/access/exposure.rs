@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::internal::warning_line;
 use pontoon_cluster::now_ms;
-use pontoon_node::meta::Registry;
 use pontoon_proto::v1::{StoreWarning, StoreWarningKind as Kind};
 use pontoon_tls::ServerTls;
 use pontoon_tls::internal::reload_error;
-use tokio::sync::watch;
 
 use crate::access::expiry::{self, ExpiryMetrics, warning};
 use crate::tls::Tls;
@@ -17,53 +16,36 @@ use crate::tls::Tls;
 /// How often warnings about expiring tokens and certificates are repeated in the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The non-loopback addresses of the admin API and the peer port, and how they authenticate callers.
+/// The listeners that other machines can reach, and how they authenticate callers.
+#[derive(Clone, Debug, Default)]
+pub struct ExposedPorts {
+    /// The non-loopback addresses on which the admin API accepts changes, because of `--insecure`.
+    pub admin: Vec<String>,
+    /// Whether clients must present a certificate.
+    pub requires_certificates: bool,
+    /// The address of the peer port, unless that listens on the loopback interface.
+    pub peer: Option<String>,
+    /// The TLS settings of the metrics listener.
+    pub metrics_tls: Option<ServerTls>,
+}
+
+/// The source of a store's security warnings.
 #[derive(Clone, Debug)]
 pub struct Exposure {
-    addresses: Arc<[String]>,
-    certificates: bool,
-    peer_port: Option<String>,
+    store: StoreHandle,
+    ports: Arc<ExposedPorts>,
     tls: Tls,
-    metrics_tls: Option<ServerTls>,
-    registry: watch::Receiver<Arc<Registry>>,
 }
 
 impl Exposure {
-    /// Describes a store whose admin API accepts changes on the non-loopback `addresses`, because of `--insecure`.
-    /// `certificates` is whether clients must present a certificate.
+    /// Describes a store that listens on `ports`.
     #[must_use]
-    pub fn new(addresses: Vec<String>, certificates: bool, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self {
-            addresses: addresses.into(),
-            certificates,
-            peer_port: None,
-            tls: Tls::default(),
-            metrics_tls: None,
-            registry,
-        }
-    }
-
-    /// Adds the store's TLS settings and the address of its peer port. `address` is `None` if that port
-    /// listens on the loopback interface.
-    #[must_use]
-    pub fn with_peer_port(self, address: Option<String>, tls: &Tls) -> Self {
-        Self { peer_port: address, tls: tls.clone(), ..self }
-    }
-
-    /// Adds the TLS settings of the metrics listener.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_metrics_tls(self, metrics_tls: Option<ServerTls>) -> Self {
-        Self { metrics_tls, ..self }
-    }
-
-    /// Returns a receiver for the current registry.
-    pub(crate) fn registry(&self) -> watch::Receiver<Arc<Registry>> {
-        self.registry.clone()
+    pub fn new(store: StoreHandle, ports: ExposedPorts, tls: Tls) -> Self {
+        Self { store, ports: Arc::new(ports), tls }
     }
 
     pub(crate) fn expiry_metrics(&self) -> ExpiryMetrics {
-        ExpiryMetrics { registry: self.registry(), tls: self.tls.clone() }
+        ExpiryMetrics { registry: self.store.registry.clone(), tls: self.tls.clone() }
     }
 
     /// Whether a CA, given in DER, is trusted on the client port or on the peer port.
@@ -75,7 +57,7 @@ impl Exposure {
     /// Whether the admin API accepts changes over the network without a login.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !self.addresses.is_empty() && !self.registry.borrow().operators.ask_for_login()
+        !self.ports.admin.is_empty() && !self.store.registry.borrow().operators.ask_for_login()
     }
 
     /// All security warnings about the admin API, the peer port and expiring
@@ -91,7 +73,7 @@ impl Exposure {
     #[must_use]
     pub fn typed_warnings(&self) -> Vec<StoreWarning> {
         let listeners =
-            [("client", &self.tls.clients), ("peer", &self.tls.peers), ("metrics", &self.metrics_tls)];
+            [("client", &self.tls.clients), ("peer", &self.tls.peers), ("metrics", &self.ports.metrics_tls)];
         let reloads = listeners.into_iter().filter_map(|(name, listener)| {
             let what = format!("its {name} listener cannot reload {}", reload_error(listener.as_ref()?)?);
             let next = "correct the files, and replace a certificate together with its key: the store tries again every five seconds";
@@ -125,9 +107,13 @@ impl Exposure {
     }
 
     fn admin_api_warning(&self) -> Option<StoreWarning> {
-        let who = if self.certificates { "every client certificate" } else { "any client that reaches it" };
+        let who = if self.ports.requires_certificates {
+            "every client certificate"
+        } else {
+            "any client that reaches it"
+        };
         self.is_open().then(|| {
-            let addresses = self.addresses.join(", ");
+            let addresses = self.ports.admin.join(", ");
             let what =
                 format!("the admin API is open on {addresses}: {who} may delete keyspaces and remove stores");
             let next = "add an operator (`pontoon operator add NAME --role admin`), or remove --insecure";
@@ -136,7 +122,7 @@ impl Exposure {
     }
 
     fn peer_port_warning(&self) -> Option<StoreWarning> {
-        let (address, tls) = (self.peer_port.as_ref()?, &self.tls);
+        let (address, tls) = (self.ports.peer.as_ref()?, &self.tls);
         let (who, remedy) = match (&tls.peers, &tls.clients) {
             (None, _) => (
                 "it is plaintext, so any host that reaches it",
@@ -148,7 +134,7 @@ impl Exposure {
             ),
             (Some(_), _) => return None,
         };
-        let has_admin = self.registry.borrow().operators.ask_for_login();
+        let has_admin = self.store.registry.borrow().operators.ask_for_login();
         let (kind, bypass) = match has_admin {
             true => (Kind::PeerPortBypassesLogins, " without a login".to_owned()),
             false => (Kind::PeerPortOpen, String::new()),
@@ -160,7 +146,7 @@ impl Exposure {
     }
 
     fn expiry_warnings(&self) -> Vec<StoreWarning> {
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         expiry::warnings(&registry, &self.tls, now_ms())
     }
 }

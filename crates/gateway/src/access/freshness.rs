@@ -6,13 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::internal::change_access;
 use pontoon_kv::outcome;
-use pontoon_node::Node;
 use pontoon_node::meta::internal::AccessCommand;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_platform::task::in_order;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -27,8 +26,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Waits for this store's registry.
 #[derive(Debug)]
 pub(crate) struct Freshness {
-    pub(crate) node: Node,
-    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) store: StoreHandle,
 }
 
 impl Freshness {
@@ -39,7 +37,7 @@ impl Freshness {
     pub(crate) async fn catch_up(&self) -> Result<(), Status> {
         let started = Instant::now();
         loop {
-            match self.node.read_barrier(META_GROUP).await {
+            match self.store.node.read_barrier(META_GROUP).await {
                 Ok(_) => return Ok(()),
                 Err(_) if started.elapsed() < CATCH_UP_TIMEOUT => sleep(POLL_INTERVAL).await,
                 Err(error) => {
@@ -62,8 +60,8 @@ impl Freshness {
             CatchUp::Required => return self.catch_up().await,
             CatchUp::BestEffort => {}
         }
-        if self.node.leadership(META_GROUP).is_some_and(|(_, leader)| leader.is_some()) {
-            let _ = timeout(SHORT_TIMEOUT, self.node.read_barrier(META_GROUP)).await;
+        if self.store.node.leadership(META_GROUP).is_some_and(|(_, leader)| leader.is_some()) {
+            let _ = timeout(SHORT_TIMEOUT, self.store.node.read_barrier(META_GROUP)).await;
         }
         Ok(())
     }
@@ -74,13 +72,15 @@ impl Freshness {
     /// This store reaches no quorum of the registry.
     pub(crate) async fn reach(&self, revision: u64) -> Result<(), Status> {
         let has_it = |registry: &Arc<Registry>| registry.access().revision() >= revision;
-        let mut registry = self.registry.clone();
+        let mut registry = self.store.registry.clone();
         let reached = async { in_order(registry.wait_for(has_it)).await.is_ok() };
         // If the current registry lacks the revision, a recovery from quorum loss has lost the change.
         let raise = async {
             sleep(SHORT_TIMEOUT).await;
-            if self.node.read_barrier(META_GROUP).await.is_ok() && !has_it(&self.registry.borrow()) {
-                let _ = change_access(&self.node, &AccessCommand::raise(revision)).await;
+            if self.store.node.read_barrier(META_GROUP).await.is_ok()
+                && !has_it(&self.store.registry.borrow())
+            {
+                let _ = change_access(&self.store.node, &AccessCommand::raise(revision)).await;
             }
             std::future::pending().await
         };

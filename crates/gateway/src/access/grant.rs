@@ -131,7 +131,7 @@ impl Grant {
         }
         let mut confirmed = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
         let is_unchanged =
-            std::ptr::eq(confirmed.registry.as_ptr(), Arc::as_ptr(&self.policy.registry.borrow()));
+            std::ptr::eq(confirmed.registry.as_ptr(), Arc::as_ptr(&self.policy.store.registry.borrow()));
         if is_unchanged && confirmed.until_ms.is_none_or(|until_ms| now_ms() < until_ms) {
             return Ok(confirmed);
         }
@@ -206,8 +206,9 @@ impl Grant {
 impl Authorizer for Grant {
     fn check(&self, group: GroupId) -> Result<Option<u64>, Status> {
         let revision = self.confirm()?.revision;
-        let is_meant =
-            self.group.map_or_else(|| is_live(&self.policy.registry.borrow(), group), |own| own == group);
+        let is_meant = self
+            .group
+            .map_or_else(|| is_live(&self.policy.store.registry.borrow(), group), |own| own == group);
         if is_meant { Ok(revision) } else { Err(deleted()) }
     }
 

@@ -10,15 +10,15 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Once, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{Request, Response};
+use pontoon_cluster::StoreHandle;
 use pontoon_kv::internal::Authorization;
 use pontoon_kv::keyspace::{HiddenKeyspace, names_one, with_name};
 use pontoon_kv::outcome;
-use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, ServerTls};
@@ -60,28 +60,24 @@ const ACCESSES_MAX: usize = 100_000;
 pub(crate) struct Guard {
     shared: Arc<Shared>,
     has_admin: bool,
-    changes: Option<Arc<Changes>>,
+    changes: Arc<Changes>,
 }
 
 #[derive(Debug)]
 struct Shared {
-    node: Node,
     policy: Arc<Policy>,
     lookups: KeyspaceLookup,
     /// The local registry has caught up at least once since this store started.
     is_current: AtomicBool,
     /// A channel that mirrors `is_current`, for tasks that wait for the local registry to catch up.
     current: watch::Sender<bool>,
-    /// Starts the task that sets `is_current`.
-    catch_up_task: Once,
     /// The time at which the first request began to wait for the local registry to catch up.
     first_wait: OnceLock<Instant>,
     /// The value of `--initial-admin`.
-    first_admin: OnceLock<String>,
+    first_admin: Option<String>,
     /// The local registry has caught up, and has shown that the first admin was added.
     has_first_admin: AtomicBool,
-    /// Without these rules, every caller may administer a cluster that has no admin.
-    without_admin: OnceLock<Arc<WithoutAdmin>>,
+    without_admin: Arc<WithoutAdmin>,
     /// When each operator's access to a keyspace was last recorded in the audit log.
     accesses: Mutex<HashMap<Access, Instant>>,
 }
@@ -156,64 +152,46 @@ impl Change {
 /// The deduplication key of an audited access: operator, keyspace and gRPC path.
 type Access = (Arc<str>, String, String);
 
+/// The inputs of a [`Guard`].
+pub(crate) struct GuardParts {
+    /// The client listeners' TLS, which is made to trust the client certificates and CAs that keyspaces accept.
+    pub(crate) tls: Option<ServerTls>,
+    /// The counters for refused TLS handshakes.
+    pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) first_admin: Option<String>,
+    pub(crate) without_admin: Arc<WithoutAdmin>,
+    pub(crate) auditor: Arc<dyn Auditor>,
+    /// Audited requests are read within its memory limit.
+    pub(crate) receiving: ReceivingLayer,
+}
+
 impl Guard {
-    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
-        let shared = Shared {
-            policy: Arc::new(Policy::new(node.clone(), registry)),
-            node,
-            lookups,
+    pub(crate) fn new(store: StoreHandle, parts: GuardParts) -> Self {
+        let GuardParts { tls, outcomes, first_admin, without_admin, auditor, receiving } = parts;
+        let policy = Arc::new(Policy::new(store.clone(), outcomes, tls.as_ref().map(ListedHosts::of)));
+        if let Some(tls) = tls {
+            tls.trust_keyspaces(Arc::new(RegistryTrust(Arc::clone(&policy))));
+        }
+        let changes = Arc::new(Changes::new(Arc::clone(&policy), auditor, receiving));
+        let shared = Arc::new(Shared {
+            policy,
+            lookups: KeyspaceLookup::new(store),
             is_current: AtomicBool::new(false),
             current: watch::Sender::new(false),
-            catch_up_task: Once::new(),
             first_wait: OnceLock::new(),
-            first_admin: OnceLock::new(),
+            first_admin,
             has_first_admin: AtomicBool::new(false),
-            without_admin: OnceLock::new(),
+            without_admin,
             accesses: Mutex::default(),
-        };
-        let shared = Arc::new(shared);
+        });
         // Catch up now, because the registry may have lost its quorum by the time of the first request.
-        if tokio::runtime::Handle::try_current().is_ok() {
-            shared.start_catching_up();
-        }
-        Self { shared, has_admin: true, changes: None }
-    }
-
-    /// Makes a TLS listener also trust the client certificates and CAs that keyspaces accept.
-    pub(crate) fn trusting_keyspaces(self, listener: Option<&ServerTls>) -> Self {
-        if let Some(listener) = listener {
-            let _ = self.shared.policy.listed_hosts.set(ListedHosts::of(listener));
-            listener.trust_keyspaces(Arc::new(RegistryTrust(Arc::clone(&self.shared.policy))));
-        }
-        self
-    }
-
-    /// Reports changes to the cluster, and operators' access to keyspaces, to `auditor`. Audited requests are
-    /// read within the memory limit of `receiving`.
-    pub(crate) fn audited_by(self, auditor: Arc<dyn Auditor>, receiving: ReceivingLayer) -> Self {
-        let changes = Changes::new(Arc::clone(&self.shared.policy), auditor, receiving);
-        Self { changes: Some(Arc::new(changes)), ..self }
-    }
-
-    /// Counts refused TLS handshakes in `outcomes`.
-    pub(crate) fn count_in(&self, outcomes: &Arc<Outcomes>) {
-        let _ = self.shared.policy.outcomes.set(Arc::clone(outcomes));
-    }
-
-    /// Holds back changes and calls to keyspaces until the cluster has had the admin `name`.
-    pub(crate) fn await_first_admin(&self, name: &str) {
-        let _ = self.shared.first_admin.set(name.to_owned());
-    }
-
-    /// Applies `rules` while the cluster has no admin.
-    pub(crate) fn restrict_without_admin(&self, rules: Arc<WithoutAdmin>) {
-        let _ = self.shared.without_admin.set(rules);
+        tokio::spawn(retry_catch_up(Arc::downgrade(&shared)));
+        Self { shared, has_admin: true, changes }
     }
 
     /// Returns whether a decision still holds.
     pub(crate) fn holds(&self, decision: &Decision) -> bool {
-        std::ptr::eq(decision.registry.as_ptr(), Arc::as_ptr(&self.shared.policy.registry.borrow()))
+        std::ptr::eq(decision.registry.as_ptr(), Arc::as_ptr(&self.shared.policy.store.registry.borrow()))
     }
 
     /// Returns this guard for one listener. `has_admin` is whether that listener serves the admin API.
@@ -237,7 +215,7 @@ impl Shared {
     /// changes the registry while the local copy shows no admin and may be stale: the cluster may require a
     /// login by now.
     fn may_lack_operators(&self, right: Right) -> bool {
-        let requires_login = self.policy.registry.borrow().operators.ask_for_login();
+        let requires_login = self.policy.store.registry.borrow().operators.ask_for_login();
         !requires_login
             && right.min_role >= MinRole::OperatorWithQuorum
             && !self.is_current.load(Ordering::Relaxed)
@@ -246,10 +224,6 @@ impl Shared {
     /// Waits for a read barrier on the registry, after which all operators are known locally.
     async fn catch_up(&self) -> Result<(), Status> {
         self.policy.freshness.catch_up().await.map(|()| self.set_current())
-    }
-
-    fn start_catching_up(self: &Arc<Self>) {
-        self.catch_up_task.call_once(|| drop(tokio::spawn(retry_catch_up(Arc::downgrade(self)))));
     }
 
     fn set_current(&self) {
@@ -267,13 +241,13 @@ impl Shared {
     /// request. After that timeout (the meta group has no quorum), a request for a keyspace is rejected if
     /// the local registry has operators, because one of them could have made the keyspace private.
     async fn become_current(self: Arc<Self>, is_for_keyspace: bool) -> Result<(), Status> {
-        self.start_catching_up();
         let started = *self.first_wait.get_or_init(Instant::now);
         let mut current = self.current.subscribe();
         let left = CATCH_UP_TIMEOUT.saturating_sub(started.elapsed());
         let is_current =
             tokio::time::timeout(left, current.wait_for(|is| *is)).await.is_ok_and(|is| is.is_ok());
-        if is_current || !is_for_keyspace || self.policy.registry.borrow().operators.by_name.is_empty() {
+        if is_current || !is_for_keyspace || self.policy.store.registry.borrow().operators.by_name.is_empty()
+        {
             return Ok(());
         }
         let status = Status::unavailable(
@@ -285,12 +259,12 @@ impl Shared {
 
     /// Returns whether the store has `--initial-admin`, and its registry does not show yet that this admin was added.
     fn lacks_first_admin(&self) -> bool {
-        let Some(name) = self.first_admin.get().filter(|_| !self.has_first_admin.load(Ordering::Relaxed))
+        let Some(name) = self.first_admin.as_ref().filter(|_| !self.has_first_admin.load(Ordering::Relaxed))
         else {
             return false;
         };
         let is_current = self.is_current.load(Ordering::Relaxed);
-        let lacks = lacks_first_admin(&self.policy.registry.borrow(), name);
+        let lacks = lacks_first_admin(&self.policy.store.registry.borrow(), name);
         if is_current && !lacks {
             self.has_first_admin.store(true, Ordering::Relaxed);
         }
@@ -299,7 +273,7 @@ impl Shared {
 
     /// Waits for a few seconds until the first admin was added.
     async fn await_first_admin(&self) -> Result<(), Status> {
-        let mut registry = self.policy.registry.clone();
+        let mut registry = self.policy.store.registry.clone();
         let added = async { while self.lacks_first_admin() && registry.changed().await.is_ok() {} };
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, added).await;
         if !self.lacks_first_admin() {
@@ -334,10 +308,10 @@ impl Shared {
             }
             decided => decided?,
         };
-        match self.without_admin.get().filter(|_| caller.name.is_empty()) {
-            Some(rules) => Ok(rules.admit(head, right).await?.unwrap_or(caller)),
-            None => Ok(caller),
+        if !caller.name.is_empty() {
+            return Ok(caller);
         }
+        Ok(self.without_admin.admit(head, right).await?.unwrap_or(caller))
     }
 
     /// Returns whether a call of the admin API comes from a client, and changes no setting of the cluster.
@@ -384,7 +358,7 @@ impl Shared {
 /// Retries the read barrier until the registry is current.
 async fn retry_catch_up(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
-        if shared.node.read_barrier(META_GROUP).await.is_ok() {
+        if shared.policy.store.node.read_barrier(META_GROUP).await.is_ok() {
             return shared.set_current();
         }
         drop(shared);
@@ -422,7 +396,7 @@ impl Guard {
             Box::pin(shared.lookups.catch_up()).await?;
         }
         let (is_current, decided_by) =
-            (shared.is_current.load(Ordering::Relaxed), Arc::downgrade(&policy.registry.borrow()));
+            (shared.is_current.load(Ordering::Relaxed), Arc::downgrade(&policy.store.registry.borrow()));
         let (has_token, mut sender) = (token(head.headers()).is_some(), None);
         let certified = policy.certify(&mut head);
         let (caller, by_role) = match policy.right(method) {
@@ -433,26 +407,26 @@ impl Guard {
                 };
                 // A forwarded call was already audited by the store that forwarded it.
                 let is_first = !policy.comes_from_store(&head);
-                if let Some(changes) = self.changes.clone().filter(|_| is_first) {
+                if is_first {
                     if method.changes_cluster() {
                         return Ok(Verdict::Audited(Box::new(Change {
-                            changes,
+                            changes: Arc::clone(&self.changes),
                             head,
                             right,
                             refusal: admitted.err(),
                         })));
                     }
                     if let Err(status) = &admitted {
-                        changes.record_refused_read(&head, status);
+                        self.changes.record_refused_read(&head, status);
                     }
                 }
                 let caller = admitted?;
                 head.extensions_mut().insert(caller.clone());
-                if let Some(changes) = self.changes.as_ref().filter(|_| method.has(Trait::Rewinds)) {
-                    changes.record_rewinds(&mut head);
+                if method.has(Trait::Rewinds) {
+                    self.changes.record_rewinds(&mut head);
                 }
                 let restores = is_first && right.owners == Owners::Addressed && caller.has_access_to_all();
-                let is_recorded = restores && policy.registry.borrow().operators.ask_for_login();
+                let is_recorded = restores && policy.store.registry.borrow().operators.ask_for_login();
                 (Some(caller.clone()), is_recorded.then_some(caller))
             }
             None if is_for_keyspace => {
@@ -467,7 +441,8 @@ impl Guard {
                 let by_role = head.extensions_mut().remove().map(|EnteredByRole(caller)| caller);
                 let by_role = by_role.or_else(|| authors::inspecting_operator(&head, policy));
                 // The caller's role exempts a diagnosis from the keyspace's limits, also on a store that it is forwarded to.
-                let diagnoses = method.is_diagnosis() && policy.registry.borrow().operators.ask_for_login();
+                let diagnoses =
+                    method.is_diagnosis() && policy.store.registry.borrow().operators.ask_for_login();
                 let operator =
                     diagnoses.then(|| policy.caller(&head)).flatten().filter(Caller::has_access_to_all);
                 (operator, by_role.filter(|_| !policy.comes_from_store(&head)))
@@ -481,21 +456,21 @@ impl Guard {
         };
         let is_hidden = head.extensions().get::<HiddenKeyspace>().is_some();
         let is_reusable = is_current && !has_token && !is_hidden && caller.is_none() && by_role.is_none();
-        if let (Some(changes), Some(caller)) = (&self.changes, by_role)
+        if let Some(caller) = by_role
             && let Some(record) = shared.access_record(&head, &caller)
         {
-            Box::pin(audit::finish(&*changes.auditor, record)).await;
+            Box::pin(audit::finish(&*self.changes.auditor, record)).await;
         }
         // Authorization needs no recheck for each message if the service will reject the request (its
         // keyspace is hidden from the caller), or if the forwarding store does the rechecks.
         let is_settled = is_hidden || policy.is_checked_elsewhere(&head);
         let grant = (!is_settled).then(|| Grant::new(Arc::clone(policy), Weak::clone(&decided_by), &head));
-        let authorization = forwarded_grant::of(head.extensions(), &policy.registry);
+        let authorization = forwarded_grant::of(head.extensions(), &policy.store.registry);
         head.extensions_mut()
             .insert(authorization.unwrap_or_else(|| Authorization(grant.clone().map(|it| it as _))));
         match caller {
             Some(caller) => set_caller(&mut head, caller),
-            None if policy.registry.borrow().operators.by_name.is_empty() => {}
+            None if policy.store.registry.borrow().operators.by_name.is_empty() => {}
             None => remove_tokens(head.headers_mut()),
         }
         Ok(Verdict::Admitted(Box::new(Decision {

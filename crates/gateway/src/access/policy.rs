@@ -4,10 +4,11 @@
 //! These functions never wait, so they can run both when the headers arrive and again for each message
 //! (`grant.rs`).
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use http::{Extensions, HeaderMap, Request};
 use pontoon_cluster::OperatorToken;
+use pontoon_cluster::StoreHandle;
 use pontoon_kv::FailureCause;
 use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, names_one, with_name};
 use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, GroupRecord, OperatorRole, Registry};
@@ -36,13 +37,13 @@ const METRICS_RIGHT: Right = Right { min_role: MinRole::Viewer, owners: Owners::
 /// Authorizes requests against the registry.
 #[derive(Debug)]
 pub(crate) struct Policy {
-    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) store: StoreHandle,
     pub(crate) freshness: Freshness,
     rights: RightsWatcher,
     /// The counters for refused TLS handshakes.
-    pub(crate) outcomes: OnceLock<Arc<Outcomes>>,
+    pub(crate) outcomes: Arc<Outcomes>,
     /// The host names in the certificate of the client listeners.
-    pub(crate) listed_hosts: OnceLock<ListedHosts>,
+    listed_hosts: Option<ListedHosts>,
 }
 
 /// The reason why a call is refused.
@@ -62,32 +63,36 @@ impl From<Refusal> for Status {
 }
 
 impl Policy {
-    pub(crate) fn new(node: pontoon_node::Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
+    pub(crate) fn new(
+        store: StoreHandle,
+        outcomes: Arc<Outcomes>,
+        listed_hosts: Option<ListedHosts>,
+    ) -> Self {
         Self {
-            freshness: Freshness { node, registry: registry.clone() },
-            registry,
+            freshness: Freshness { store: store.clone() },
+            store,
             rights: RightsWatcher::default(),
-            outcomes: OnceLock::new(),
-            listed_hosts: OnceLock::new(),
+            outcomes,
+            listed_hosts,
         }
     }
 
     /// A snapshot of the registry.
     pub(crate) fn registry(&self) -> Arc<Registry> {
-        Arc::clone(&self.registry.borrow())
+        self.store.registry()
     }
 
     /// Returns a receiver that is notified whenever operators, closed (private) keyspaces or certificates
     /// change.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
-        self.rights.changes(&self.registry)
+        self.rights.changes(&self.store.registry)
     }
 
     /// Returns the role that a call needs; `None` if the keyspace's own authorization applies, or the call is
     /// public.
     pub(crate) fn right(&self, method: &GrpcMethod) -> Option<Right> {
         if method.api == Api::Metrics {
-            return Some(METRICS_RIGHT).filter(|_| !self.registry.borrow().closed.is_empty());
+            return Some(METRICS_RIGHT).filter(|_| !self.store.registry.borrow().closed.is_empty());
         }
         method.right
     }
@@ -149,7 +154,7 @@ impl Policy {
 
     /// Returns the first existing keyspace to which the connection's certificate is restricted.
     fn keyspace_of_certificate(&self, extensions: &Extensions) -> Option<GroupId> {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         bound_certificate(extensions)?
             .keyspaces
             .iter()
@@ -159,7 +164,7 @@ impl Policy {
 
     /// Returns the keyspace that a request addresses, if it exists.
     pub(crate) fn keyspace(&self, head: &Request<()>) -> Option<GroupId> {
-        let id = |name: &str| self.registry.borrow().group_named(name).map(GroupRecord::id);
+        let id = |name: &str| self.store.registry.borrow().group_named(name).map(GroupRecord::id);
         with_name(head.headers(), head.extensions(), id).ok().flatten()
     }
 
@@ -221,15 +226,15 @@ impl Policy {
             return Ok(());
         }
         if methods::of(head).is_login() {
-            head.extensions_mut().insert(logins(self.registry.clone()));
+            head.extensions_mut().insert(logins(self.store.registry.clone()));
         }
         if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry) }
     }
 
     /// Resolves a request's keyspace, and checks that the connection's client certificate is valid for the request.
     pub(crate) fn certify(&self, head: &mut Request<()>) -> Result<(), Status> {
-        scope::bind(head, &self.registry(), self.listed_hosts.get())?;
-        certificates::check(&self.registry.borrow(), head)
+        scope::bind(head, &self.registry(), self.listed_hosts.as_ref())?;
+        certificates::check(&self.store.registry.borrow(), head)
     }
 
     /// Re-authorizes a running request against the current registry.
@@ -237,7 +242,7 @@ impl Policy {
     /// # Errors
     /// The request would now be rejected.
     pub(crate) fn confirm(&self, head: &Request<()>) -> Result<(), Status> {
-        certificates::check(&self.registry.borrow(), head)?;
+        certificates::check(&self.store.registry.borrow(), head)?;
         if let Some(right) = self.right(methods::of(head)) {
             let now = self.admit(head, right)?;
             // The service keeps filtering its results by the rights that the caller had when the call began.

@@ -56,7 +56,7 @@ impl KeyspaceTrust for RegistryTrust {
     }
 
     fn is_revoked(&self, key: &Sha256) -> bool {
-        self.0.registry.borrow().credentials.is_revoked(key)
+        self.0.store.registry.borrow().credentials.is_revoked(key)
     }
 
     fn changes(&self) -> watch::Receiver<()> {
@@ -64,7 +64,7 @@ impl KeyspaceTrust for RegistryTrust {
     }
 
     fn token_sha256(&self, id: u64) -> Option<Vec<u8>> {
-        let registry = self.0.registry.borrow();
+        let registry = self.0.store.registry.borrow();
         registry
             .operators
             .tokens
@@ -76,7 +76,7 @@ impl KeyspaceTrust for RegistryTrust {
     /// Counts a failure for the keyspace whose certificate the client owns. For any other client, the keyspace that it names gets
     /// only a hint.
     fn refused(&self, handshake: &RefusedHandshake) {
-        let Some(outcomes) = self.0.outcomes.get() else { return };
+        let outcomes = &self.0.outcomes;
         let (registry, certificate) = (self.0.registry(), handshake.certificate.as_ref());
         let owned = certificate.filter(|_| handshake.has_key);
         let own = owned.and_then(|certificate| {

@@ -10,7 +10,7 @@
 //! Callers on a Unix socket or in this process need nothing, and another store has checked the calls that it forwards.
 
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::Request;
@@ -19,6 +19,7 @@ use pontoon_cluster::internal::NO_ADMIN_METADATA;
 use pontoon_kv::EtcdError;
 use pontoon_kv::keyspace::{DEFAULT_KEYSPACE, with_name};
 use pontoon_tls::ConnectionInfo;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 

@@ -1,20 +1,18 @@
 //! Forwards lease calls to the store that leads the keyspace.
 
-use std::sync::Arc;
-
 use futures_util::StreamExt as _;
+use pontoon_cluster::StoreHandle;
 use pontoon_kv::CertificateUser;
 use pontoon_kv::consensus::LeasesElsewhere;
 use pontoon_kv::internal::Authorization;
 use pontoon_kv::outcome;
-use pontoon_node::meta::Registry;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use pontoon_proto::metadata::{AS_LEADER, FORWARDED, KEYSPACE};
 use pontoon_raft_core::types::{GroupId, StoreId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
@@ -28,14 +26,14 @@ use crate::forward::tunnel::TunnelChannel;
 #[derive(Debug)]
 pub(crate) struct LeaderLeases {
     pub(crate) channels: Channels,
-    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) store: StoreHandle,
 }
 
 impl LeaderLeases {
     /// Marks a request as for the leader only: any other store rejects it. The leader authorizes the original caller: a
     /// token is forwarded unchanged, and this store vouches for the user of a certificate.
     fn for_leader<T>(&self, group: GroupId, mut request: Request<T>) -> Result<Request<T>, Status> {
-        let name = self.registry.borrow().group(group).map(|record| record.name.clone());
+        let name = self.store.registry.borrow().group(group).map(|record| record.name.clone());
         let name =
             name.ok_or_else(|| Status::unavailable("pontoon: the keyspace is gone from the registry"))?;
         let value = MetadataValue::try_from(name.as_str());
@@ -44,7 +42,7 @@ impl LeaderLeases {
         request.metadata_mut().insert(KEYSPACE, value);
         let user = request.extensions_mut().remove().map(|CertificateUser(user)| user.to_string());
         // This store has already authorized the request for a private keyspace.
-        let admitted = self.registry.borrow().is_closed(group).then_some(name);
+        let admitted = self.store.registry.borrow().is_closed(group).then_some(name);
         let access_revision = Authorization::of(request.extensions()).revision();
         request.extensions_mut().insert(ForwardedIdentity {
             user,

@@ -8,14 +8,13 @@
 //! Lookups of nonexistent names are cheap at any rate: waiting lookups share the next barrier, barriers are
 //! [`BARRIER_INTERVAL`] apart, and at most [`WAITING_MAX`] lookups wait.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use pontoon_cluster::StoreHandle;
 use pontoon_kv::outcome;
-use pontoon_node::Node;
-use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
-use tokio::sync::{Mutex, Semaphore, watch};
+use pontoon_node::meta::{GroupKind, META_GROUP};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
@@ -80,15 +79,14 @@ impl SharedBarrier {
 /// Looks up unknown keyspace names in an up-to-date registry.
 #[derive(Debug)]
 pub(crate) struct KeyspaceLookup {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
+    store: StoreHandle,
     waiting: Semaphore,
     barriers: SharedBarrier,
 }
 
 impl KeyspaceLookup {
-    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { node, registry, waiting: Semaphore::new(WAITING_MAX), barriers: SharedBarrier::default() }
+    pub(crate) fn new(store: StoreHandle) -> Self {
+        Self { store, waiting: Semaphore::new(WAITING_MAX), barriers: SharedBarrier::default() }
     }
 
     /// Returns whether the keyspace exists, according to a registry that is at least as recent as this call.
@@ -126,18 +124,21 @@ impl KeyspaceLookup {
             let status = Status::resource_exhausted("etcdserver: too many requests");
             return Err(outcome::mark(status, outcome::NOT_EXECUTED));
         };
-        let barrier =
-            async || matches!(timeout(BARRIER_TIMEOUT, self.node.read_barrier(META_GROUP)).await, Ok(Ok(_)));
+        let barrier = async || {
+            matches!(timeout(BARRIER_TIMEOUT, self.store.node.read_barrier(META_GROUP)).await, Ok(Ok(_)))
+        };
         Ok(self.barriers.pass(barrier).await)
     }
 
     fn knows(&self, name: &str) -> bool {
-        self.registry.borrow().group_named(name).is_some_and(|group| group.kind() == GroupKind::Kv)
+        self.store.registry.borrow().group_named(name).is_some_and(|group| group.kind() == GroupKind::Kv)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use std::sync::atomic::AtomicBool;
 
     use super::*;

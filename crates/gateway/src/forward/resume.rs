@@ -160,7 +160,7 @@ pub(super) async fn serve(
         target: None,
         failures: Failures::new(),
         stalled_at: None,
-        health: health_changes(&shared.node, shared.node.store()),
+        health: health_changes(&shared.store.node, shared.store.node.store()),
         responses: Framer::default(),
         replay: None,
         shared,
@@ -193,7 +193,7 @@ impl Call {
                 [local(keyspace)].into_iter().chain(others.map(|it| Target::Remote(it.store))).collect()
             }
             Route::Remote(upstream) => {
-                let own = shared.directory.find(&self.name).map(local);
+                let own = shared.store.directory.find(&self.name).map(local);
                 upstream.stores.into_iter().map(Target::Remote).chain(own).collect()
             }
             _ => Vec::new(),
@@ -201,7 +201,7 @@ impl Call {
     }
 
     fn store_of(&self, target: &Target) -> StoreId {
-        if let Target::Remote(store) = target { *store } else { self.shared.node.store() }
+        if let Target::Remote(store) = target { *store } else { self.shared.store.node.store() }
     }
 
     fn health_of(&self, target: &Target) -> ReplicaHealth {
@@ -231,7 +231,7 @@ impl Call {
     /// would go to one that is.
     fn has_better_target(&self) -> Option<bool> {
         let is_in_doubt =
-            |target: &&Target| matches!(target, Target::Remote(_)) || is_alert(&self.shared.node);
+            |target: &&Target| matches!(target, Target::Remote(_)) || is_alert(&self.shared.store.node);
         let health = self.health_of(self.target.as_ref().filter(is_in_doubt)?);
         if health.can_serve() && !health.store.has_hanging_disk() {
             return None;
@@ -290,7 +290,7 @@ impl Call {
     }
 
     fn attempt(&mut self, target: Target) -> BoxFuture<'static, Response<Body>> {
-        self.health = health_changes(&self.shared.node, self.store_of(&target));
+        self.health = health_changes(&self.shared.store.node, self.store_of(&target));
         // The best replica may be one that the call avoids for now.
         self.health.mark_changed();
         self.replay = self.requests.replay();

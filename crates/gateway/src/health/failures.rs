@@ -3,15 +3,14 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::diagnosis::locked_out_clients;
-use pontoon_node::meta::Registry;
 use pontoon_proto::v1::{HealthResponse, StoreHealth};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use tokio::sync::watch;
 
 use crate::telemetry::outcomes::{Outcomes, is_about_access};
 
@@ -21,8 +20,7 @@ const KEYSPACES_MAX: usize = 20;
 #[derive(Debug)]
 pub(super) struct FailureMetrics {
     pub(super) outcomes: Arc<Outcomes>,
-    /// The source of the keyspaces' names.
-    pub(super) registry: watch::Receiver<Arc<Registry>>,
+    pub(super) store: StoreHandle,
 }
 
 impl Collector for FailureMetrics {
@@ -39,7 +37,7 @@ impl Collector for FailureMetrics {
         for (cause, _, count) in self.outcomes.failures().filter(|(cause, ..)| is_about_access(*cause)) {
             ConstCounter::new(count).encode(family.encode_family(&[("cause", cause.name())])?)?;
         }
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         let name_of =
             |group| Some(registry.group(group).filter(|record| record.retired.is_none())?.name.clone());
         let reports =

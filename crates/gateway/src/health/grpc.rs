@@ -1,14 +1,11 @@
 //! The gRPC health service. It uses only local state, because asking other stores would keep an idle group awake.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::placement::{forwards_probed_calls, probed_group};
-use pontoon_node::Node;
-use pontoon_node::meta::Registry;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -29,15 +26,15 @@ const NOT_SERVING_INTERVAL: Duration = Duration::from_millis(100);
 /// the store stops.
 #[derive(Clone, Debug)]
 pub(crate) struct GrpcHealth {
-    pub(crate) node: Node,
-    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) store: StoreHandle,
     pub(crate) stages: Stages,
     pub(crate) stop: CancellationToken,
 }
 
 impl GrpcHealth {
     fn is_serving(&self) -> bool {
-        let Self { node, registry, stages, stop } = self;
+        let Self { store, stages, stop } = self;
+        let (node, registry) = (&store.node, &store.registry);
         let has_leader = node.leadership(probed_group(node)).is_some_and(|(_, leader)| leader.is_some())
             || forwards_probed_calls(node, &registry.borrow());
         has_leader && stages.is_ready() && node.log().failed().is_none() && !stop.is_cancelled()

@@ -3,11 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use pontoon_cluster::StoreHandle;
 use pontoon_flow::Class;
-use pontoon_kv::Engine;
 use pontoon_measure::Times;
-use pontoon_node::Node;
-use pontoon_node::meta::Registry;
 use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_raft_core::types::GroupId;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, MetricEncoder};
@@ -15,7 +13,6 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::metrics::gauge::ConstGauge;
-use tokio::sync::watch;
 
 use crate::telemetry::latency::RequestTimes;
 use crate::telemetry::recent::RecentStats;
@@ -28,12 +25,8 @@ const KEYSPACES_NAMED: usize = 20;
 
 /// The parts of a store from which its metrics are read.
 pub struct Measured {
-    /// The store's node, which runs its Raft groups.
-    pub node: Node,
-    /// The store's key-value engine.
-    pub engine: Engine,
-    /// The current registry of the cluster's stores and groups.
-    pub registry: watch::Receiver<Arc<Registry>>,
+    /// This store.
+    pub store: StoreHandle,
     /// The request latencies.
     pub requests: RequestTimes,
     /// The store's latencies and busiest groups of the last minute.
@@ -75,18 +68,24 @@ impl prometheus_client::collector::Collector for Measured {
         let help = "Latency of commands from proposal on this store to result, by work class";
         let mut family = encoder.encode_descriptor("proposal_seconds", help, None, kind)?;
         for class in Class::ALL {
-            histogram(family.encode_family(&[("class", class.name())])?, &self.node.proposal_times(class))?;
+            histogram(
+                family.encode_family(&[("class", class.name())])?,
+                &self.store.node.proposal_times(class),
+            )?;
         }
         let help = "Latency of writing and syncing one group-commit batch of the journal";
         histogram(
             encoder.encode_descriptor("log_sync_seconds", help, None, kind)?,
-            &self.node.log().sync_times(),
+            &self.store.node.log().sync_times(),
         )?;
         let help = "Time that state machines took to apply a batch of committed entries";
-        histogram(encoder.encode_descriptor("apply_seconds", help, None, kind)?, &self.node.apply_times())?;
+        histogram(
+            encoder.encode_descriptor("apply_seconds", help, None, kind)?,
+            &self.store.node.apply_times(),
+        )?;
         let help = "Round-trip time of probes on connections to other stores";
         let mut family = encoder.encode_descriptor("peer_link_probe_seconds", help, None, kind)?;
-        for (store, lane, times) in self.node.transport().round_trips() {
+        for (store, lane, times) in self.store.node.transport().round_trips() {
             let labels = [("store", format!("{:016x}", store.0)), ("lane", lane.to_string())];
             histogram(family.encode_family(&labels)?, &times)?;
         }
@@ -129,7 +128,7 @@ impl Measured {
             "p99 of the wait in the fair queue over the last minute, for the keyspaces that waited longest";
         let mut family =
             encoder.encode_descriptor("keyspace_queue_wait_p99_seconds", help, None, MetricType::Gauge)?;
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         for (group, waits) in self.lately.queued() {
             if let Some(record) = registry.group(group) {
                 let labels = [("keyspace", record.name.as_str())];
@@ -152,14 +151,14 @@ impl Measured {
     }
 
     fn encode_keyspaces(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         let name_of = |group: GroupId| registry.group(group).map(|group| group.name.clone());
-        let groups = self.node.groups();
+        let groups = self.store.node.groups();
         let leaderless = groups
             .iter()
-            .filter(|group| self.node.leadership(**group).is_some_and(|(_, leader)| leader.is_none()));
+            .filter(|group| self.store.node.leadership(**group).is_some_and(|(_, leader)| leader.is_none()));
         let help = "Groups with a replica here that know no leader";
-        let dormant = pontoon_cluster::dormant::without_quorum(&self.node, &registry);
+        let dormant = pontoon_cluster::dormant::without_quorum(&self.store.node, &registry);
         let leaderless = ConstGauge::new((leaderless.count() + dormant.len()) as f64);
         leaderless.encode(encoder.encode_descriptor(
             "groups_without_leader",
@@ -178,7 +177,8 @@ impl Measured {
         }
         let help = "1 for a keyspace on this store that has this alarm; at most 20 keyspaces are listed";
         let mut family = encoder.encode_descriptor("keyspace_alarm", help, None, MetricType::Gauge)?;
-        let alarmed = self.engine.keyspaces().into_iter().filter(|keyspace| !keyspace.alarms().is_empty());
+        let alarmed =
+            self.store.engine.keyspaces().into_iter().filter(|keyspace| !keyspace.alarms().is_empty());
         for keyspace in alarmed.take(KEYSPACES_NAMED) {
             let Some(name) = name_of(keyspace.group()) else { continue };
             let alarms = keyspace.alarms();

@@ -1,25 +1,19 @@
 //! Metrics of the keyspaces and logs that have their own limits, labelled by name. Others get no series here.
 
 use std::fmt::Error;
-use std::sync::Arc;
 
-use pontoon_cluster::KeyspaceDirectory;
-use pontoon_kv::{Engine, Keyspace, Limited, Tenant};
-use pontoon_node::meta::Registry;
+use pontoon_cluster::StoreHandle;
+use pontoon_kv::{Keyspace, Limited, Tenant};
 use pontoon_proto::v1::KeyspaceLimits;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use tokio::sync::watch;
 
 #[derive(Debug)]
 pub(super) struct LimitMetrics {
-    pub(super) engine: Engine,
-    pub(super) directory: Arc<KeyspaceDirectory>,
-    /// The source of the keyspaces' names.
-    pub(super) registry: watch::Receiver<Arc<Registry>>,
+    pub(super) store: StoreHandle,
 }
 
 /// The limits of a keyspace that are set, by name.
@@ -49,14 +43,14 @@ fn usage(keyspace: &Keyspace) -> Vec<(&'static str, u64)> {
 
 impl Collector for LimitMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         let limited = |tenant: &dyn Tenant| {
             let limited = tenant.limited().filter(|it| *it.limits() != KeyspaceLimits::default())?;
             Some((registry.group(tenant.group())?.name.clone(), limited))
         };
         let keyspaces =
-            self.engine.keyspaces().into_iter().filter_map(|it| Some((limited(&*it)?, usage(&it))));
-        let logs = self.directory.logs().into_iter();
+            self.store.engine.keyspaces().into_iter().filter_map(|it| Some((limited(&*it)?, usage(&it))));
+        let logs = self.store.directory.logs().into_iter();
         let logs = logs.filter_map(|it| Some((limited(&*it)?, vec![("storage_bytes", it.used_bytes())])));
         let found: Vec<_> = keyspaces.chain(logs).collect();
         let help = "Limits of the keyspaces that have their own limits";

@@ -7,13 +7,11 @@ use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::routing::get;
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::fatal_errors;
 use pontoon_cluster::placement::CatchUp;
-use pontoon_kv::Engine;
-use pontoon_node::Node;
-use pontoon_node::meta::{DEFAULT_GROUP, Registry};
+use pontoon_node::meta::DEFAULT_GROUP;
 use pontoon_proto::etcdserverpb::AlarmType;
-use tokio::sync::watch;
 
 use super::etcd::read_here;
 use crate::listener::stage::Stages;
@@ -52,9 +50,7 @@ impl Check {
 }
 
 pub(super) struct Probes {
-    pub(super) node: Node,
-    pub(super) engine: Engine,
-    pub(super) registry: watch::Receiver<Arc<Registry>>,
+    pub(super) store: StoreHandle,
     pub(super) stages: Stages,
     pub(super) catch_up: CatchUp,
 }
@@ -106,7 +102,9 @@ impl Probes {
 
     async fn check(&self, check: Check) -> Result<(), String> {
         let failure = match check {
-            Check::Alive => fatal_errors::failure(&self.node, &self.engine).map(|reason| reason.to_string()),
+            Check::Alive => {
+                fatal_errors::failure(&self.store.node, &self.store.engine).map(|reason| reason.to_string())
+            }
             Check::SerializableRead | Check::LinearizableRead | Check::Serving if !self.stages.serves() => {
                 Some("the store is starting: it contacts the other stores and opens its replicas".to_owned())
             }
@@ -114,18 +112,27 @@ impl Probes {
                 Some("the store is stopping".to_owned())
             }
             Check::SerializableRead => {
-                self.engine.keyspace(DEFAULT_GROUP).and_then(|keyspace| read_here(&keyspace).err())
+                self.store.engine.keyspace(DEFAULT_GROUP).and_then(|keyspace| read_here(&keyspace).err())
             }
             Check::LinearizableRead => self.catch_up.check_ready().await.err(),
             Check::Serving => self.catch_up.check_serving().await.err(),
             Check::NonLearner => {
-                let is_learner =
-                    self.registry.borrow().stores.get(&self.node.store().0).is_some_and(|own| own.learner);
+                let is_learner = self
+                    .store
+                    .registry
+                    .borrow()
+                    .stores
+                    .get(&self.store.node.store().0)
+                    .is_some_and(|own| own.learner);
                 is_learner.then(|| "the store is a learner".to_owned())
             }
             Check::DataCorruption => {
-                let alarms =
-                    self.engine.keyspace(DEFAULT_GROUP).map(|keyspace| keyspace.alarms()).unwrap_or_default();
+                let alarms = self
+                    .store
+                    .engine
+                    .keyspace(DEFAULT_GROUP)
+                    .map(|keyspace| keyspace.alarms())
+                    .unwrap_or_default();
                 let is_corrupt = alarms.iter().any(|raised| raised.alarm() == AlarmType::Corrupt);
                 is_corrupt.then(|| "alarm activated: CORRUPT".to_owned())
             }

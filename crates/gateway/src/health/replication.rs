@@ -1,28 +1,23 @@
 //! Counts of the keyspaces that lack replicas, lack a quorum, or depend on one zone.
 
-use std::sync::Arc;
-
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::observed;
-use pontoon_node::Node;
-use pontoon_node::meta::Registry;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
-use tokio::sync::watch;
 
 /// Exports replication metrics for the whole cluster. A replica counts as live if this store can reach its
 /// store.
 #[derive(Debug)]
 pub(super) struct ReplicationMetrics {
-    pub(super) node: Node,
-    pub(super) registry: watch::Receiver<Arc<Registry>>,
+    pub(super) store: StoreHandle,
 }
 
 impl Collector for ReplicationMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let registry = Arc::clone(&self.registry.borrow());
-        let found = registry.replication(&observed(&self.node).alive);
+        let registry = self.store.registry();
+        let found = registry.replication(&observed(&self.store.node).alive);
         for (name, help, sample) in [
             (
                 "keyspaces_under_replicated",

@@ -1,31 +1,25 @@
 //! Metrics of the key-value engine's disk use, and of the keyspaces and logs that are closest to their quotas.
 
 use std::fmt::Error;
-use std::sync::Arc;
 
-use pontoon_cluster::KeyspaceDirectory;
-use pontoon_kv::Engine;
-use pontoon_node::meta::Registry;
+use pontoon_cluster::StoreHandle;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use tokio::sync::watch;
 
 /// Only this many keyspaces, those closest to their quotas, get a metric series. That bounds the cardinality.
 const FULLEST_MAX: usize = 20;
 
 #[derive(Debug)]
 pub(super) struct SpaceMetrics {
-    pub(super) engine: Engine,
-    pub(super) directory: Arc<KeyspaceDirectory>,
-    pub(super) registry: watch::Receiver<Arc<Registry>>,
+    pub(super) store: StoreHandle,
 }
 
 impl Collector for SpaceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let usage = self.engine.disk_usage();
+        let usage = self.store.engine.disk_usage();
         for (name, help, value) in [
             (
                 "state_logical_bytes",
@@ -56,11 +50,11 @@ impl Collector for SpaceMetrics {
                 MetricType::Counter,
             )?)?;
         }
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         let help = "Fraction of its quota that a keyspace or log uses, for the fullest ones of this store";
         let mut family =
             encoder.encode_descriptor("keyspace_quota_used_ratio", help, None, MetricType::Gauge)?;
-        for (group, fraction) in self.engine.fullest(&self.directory.logs(), FULLEST_MAX) {
+        for (group, fraction) in self.store.engine.fullest(&self.store.directory.logs(), FULLEST_MAX) {
             if let Some(record) = registry.group(group) {
                 ConstGauge::new(fraction)
                     .encode(family.encode_family(&[("keyspace", record.name.as_str())])?)?;

@@ -1,18 +1,14 @@
 //! The accounts of all tenants. They are a page of their own, because a store may have thousands of them.
 
 use std::fmt::Error;
-use std::sync::Arc;
 
-use pontoon_cluster::KeyspaceDirectory;
-use pontoon_kv::Engine;
-use pontoon_node::meta::Registry;
+use pontoon_cluster::StoreHandle;
 use pontoon_proto::v1::TenantCost;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use tokio::sync::watch;
 
 use crate::tenancy::costs::Reader;
 
@@ -40,15 +36,13 @@ const GAUGES: [Metric; 2] = [
 
 #[derive(Debug)]
 pub(super) struct TenantMetrics {
-    pub(super) engine: Engine,
-    pub(super) directory: Arc<KeyspaceDirectory>,
-    pub(super) registry: watch::Receiver<Arc<Registry>>,
+    pub(super) store: StoreHandle,
 }
 
 impl Collector for TenantMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let registry = Arc::clone(&self.registry.borrow());
-        let tenants = Reader::new(&self.engine, &self.directory, &registry).totals();
+        let registry = self.store.registry();
+        let tenants = Reader::new(&self.store.engine, &self.store.directory, &registry).totals();
         for (metrics, is_counter) in [(&COUNTERS[..], true), (&GAUGES, false)] {
             for (name, help, value) in metrics {
                 let kind = if is_counter { MetricType::Counter } else { MetricType::Gauge };

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::uri::Authority;
+use pontoon_cluster::StoreHandle;
 use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_proto::v1::ShedConnectionsResponse;
 use tokio::sync::watch;
@@ -126,6 +127,12 @@ pub enum ShedAmount {
 pub struct ClientConnections(pub(super) Arc<OpenConnections>);
 
 impl ClientConnections {
+    /// Creates the empty list of a store.
+    #[must_use]
+    pub fn new(store: &StoreHandle) -> Self {
+        Self(OpenConnections::new(store.registry.clone()))
+    }
+
     /// Begins to dismiss the oldest connections that were dialled through a shared name, and reports them. The connection from
     /// `caller` stays, and is not counted.
     #[must_use]

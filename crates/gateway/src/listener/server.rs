@@ -10,16 +10,14 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::{HeaderValue, Request, Response};
-use pontoon_cluster::{KeyspaceDirectory, NodeConsensus};
+use pontoon_cluster::NodeConsensus;
+use pontoon_cluster::StoreHandle;
 use pontoon_kv::keyspace::BoundKeyspace;
 use pontoon_kv::{EtcdServices, Limits, Streams};
-use pontoon_node::Node;
-use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_tls::{ClientStream, ConnectionLimit, ServerTls};
 use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -29,7 +27,7 @@ use tower::{Service, ServiceBuilder};
 
 use crate::access::audit::Auditor;
 use crate::access::browsers::Browsers;
-use crate::access::guard::Guard;
+use crate::access::guard::{Guard, GuardParts};
 use crate::access::private_keyspaces::Admitted;
 use crate::access::without_admin::WithoutAdmin;
 use crate::admission::Pools;
@@ -59,25 +57,54 @@ use crate::tls::Tls;
 /// The header with which `pontoon console` marks the requests that it passes on to a listener of the admin API.
 pub const CONSOLE_PROXY_HEADER: &str = "pontoon-console-proxy";
 
+/// A restore carries values of any size that the source cluster allowed.
+const RESTORE_BYTES_MAX: usize = 64 << 20;
+
 /// The services and state behind a store's client listeners.
 #[derive(Debug)]
 pub struct ClientServices {
-    /// The store's node, which runs its Raft groups.
-    pub node: Node,
-    /// The current registry of the cluster's stores, groups and operators.
-    pub registry: watch::Receiver<Arc<Registry>>,
-    /// The keyspaces on this store.
-    pub directory: Arc<KeyspaceDirectory>,
+    /// This store.
+    pub store: StoreHandle,
     /// The store's startup stage.
     pub stages: Stages,
     /// etcd's services.
     pub etcd: EtcdServices<NodeConsensus>,
-    /// The store's other gRPC services, including all of etcd's except `KV`, `Watch` and `Lease`.
-    pub services: Routes,
+    /// The services of `pontoon.v1` that address no keyspace, and gRPC reflection.
+    pub admin: Routes,
     /// The routes for plain HTTP.
     pub pages: axum::Router,
+    /// The certificates of the listeners, and the dialer for other stores.
+    pub tls: Tls,
+    /// The recorder of latencies and call counts.
+    pub times: RequestTimes,
+    /// The list of open connections, on which the admin API acts.
+    pub connections: ClientConnections,
+    /// The rules for the admin API while the cluster has no admin.
+    pub without_admin: Arc<WithoutAdmin>,
+    /// The recipient of changes to the cluster, and of operators' access to keyspaces.
+    pub auditor: Arc<dyn Auditor>,
+}
+
+/// The settings that all client listeners of a store share.
+#[derive(Debug)]
+pub struct ClientSettings {
     /// The connection limit of all client listeners together.
     pub places: Arc<ConnectionLimit>,
+    /// The most concurrent requests and streams.
+    pub requests_max: usize,
+    /// The capacity of each of the two memory pools, for requests and for responses.
+    pub pool_bytes: usize,
+    /// With a name, changes and calls to keyspaces wait until [`AuditLog::add_first_admin`](crate::AuditLog) has added that admin on
+    /// any store.
+    pub first_admin: Option<String>,
+    /// The foreign origins from which HTTP requests are allowed. `*` stands for all.
+    pub origins: Vec<String>,
+    /// The lower-case host names for which HTTP requests without TLS are allowed. `*` stands for all, and none for the cluster's own.
+    pub hosts: Vec<String>,
+    /// Turns on `/metrics/keyspace`. The limits have the quota of keyspaces without their own.
+    pub keyspace_metrics: Option<Limits>,
+    /// The exporter of a trace span for each request.
+    pub traces: Option<Traces>,
 }
 
 /// A socket that clients connect to.
@@ -114,7 +141,7 @@ pub struct ListenerConfig {
 
 /// The callers of one listener.
 enum Callers {
-    Clients { bound: Option<String>, has_admin: bool },
+    Clients { bound: Option<String>, has_admin: bool, console: axum::Router },
     Stores,
 }
 
@@ -124,12 +151,10 @@ pub type InternalKv = BoxCloneService<Request<Body>, Response<Body>, Infallible>
 /// The state that all client listeners of a store share.
 #[derive(Clone, Debug)]
 pub struct ClientServer {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
+    store: StoreHandle,
     etcd: EtcdServices<NodeConsensus>,
     services: Routes,
     pages: axum::Router,
-    console: axum::Router,
     guard: Guard,
     forward: Forwarder,
     receiving: ReceivingLayer,
@@ -145,116 +170,102 @@ pub struct ClientServer {
     keyspace_metrics: Option<Limits>,
 }
 
+/// Adds the services that address a keyspace to `routes`, except for `KV`, `Watch` and `Lease`. They are generic, so the crate that
+/// names them compiles them, and the `release` profile optimizes this one.
+fn add_keyspace_services(routes: Routes, etcd: &EtcdServices<NodeConsensus>) -> Routes {
+    routes
+        .add_service(etcd.auth())
+        .add_service(etcd.cluster())
+        .add_service(Streams::new(etcd.election()))
+        .add_service(etcd.inspect())
+        .add_service(etcd.lock())
+        .add_service(etcd.maintenance())
+        .add_service(etcd.restore().max_decoding_message_size(RESTORE_BYTES_MAX))
+}
+
+/// Serves the web console's `routes` below `/console/`, to requests that have the header [`CONSOLE_PROXY_HEADER`]. A browser does not
+/// send it, so the listeners of the admin API need no defence against other sites' pages.
+fn behind_proxy(routes: axum::Router) -> axum::Router {
+    let console = tower::service_fn(move |request: Request<axum::body::Body>| {
+        let is_proxied = request.headers().contains_key(CONSOLE_PROXY_HEADER);
+        tower::ServiceExt::oneshot(if is_proxied { routes.clone() } else { axum::Router::new() }, request)
+    });
+    axum::Router::new().route_service("/console/", console.clone()).route_service("/console/{*path}", console)
+}
+
 impl ClientServer {
-    /// Creates the server of one store.
-    pub fn new(served: ClientServices, tls: &Tls) -> Self {
-        let ClientServices { node, registry, directory, stages, etcd, services, pages, places } = served;
-        let channels = Channels::new(registry.clone(), tls.stores.clone());
-        let guard = Guard::new(node.clone(), registry.clone());
-        let guard = guard.trusting_keyspaces(tls.clients.as_ref());
-        let leases = LeaderLeases { channels: channels.clone(), registry: registry.clone() };
+    /// Creates the server of one store. Call it within a Tokio runtime.
+    pub fn new(services: ClientServices, settings: ClientSettings) -> Self {
+        let ClientServices {
+            store,
+            stages,
+            etcd,
+            admin,
+            pages,
+            tls,
+            times,
+            connections,
+            without_admin,
+            auditor,
+        } = services;
+        let ClientSettings {
+            places,
+            requests_max,
+            pool_bytes,
+            first_admin,
+            origins,
+            hosts,
+            keyspace_metrics,
+            traces,
+        } = settings;
+        let services = add_keyspace_services(admin, &etcd);
+        let channels = Channels::new(store.registry.clone(), tls.stores);
+        let leases = LeaderLeases { channels: channels.clone(), store: store.clone() };
         let etcd = etcd.with_leases_elsewhere(Arc::new(leases));
-        let open = OpenConnections::new(registry.clone());
         let pools = Arc::new(Pools::new(places.max(), etcd.watchers_max(), etcd.pools().into()));
+        pools.requests.set_capacity(requests_max);
+        pools.request_bytes.set_capacity(pool_bytes);
+        pools.response_bytes.set_capacity(pool_bytes);
+        times.pools.get_or_init(|| Arc::clone(&pools));
         let receiving = ReceivingLayer::new(Arc::clone(&pools), etcd.message_bytes_max());
-        let forward = Forwarder::new(
-            node.clone(),
-            directory,
-            registry.clone(),
-            stages.clone(),
-            channels,
-            Arc::clone(&pools),
-            receiving.clone(),
-        );
+        let guard = GuardParts {
+            tls: tls.clients.clone(),
+            outcomes: Arc::clone(&times.calls.outcomes),
+            first_admin,
+            without_admin,
+            auditor,
+            receiving: receiving.clone(),
+        };
         Self {
-            node,
-            receiving,
-            open,
-            keyspace_metrics: None,
+            guard: Guard::new(store.clone(), guard),
+            forward: Forwarder::new(
+                store.clone(),
+                stages.clone(),
+                channels,
+                Arc::clone(&pools),
+                receiving.clone(),
+            ),
+            browsers: Arc::new(Browsers::new(origins, hosts, store.registry.clone())),
+            tls: tls.clients,
+            open: connections.0,
+            store,
             etcd,
             services,
             pages,
-            console: axum::Router::new(),
-            guard,
-            forward,
-            pools,
-            tls: tls.clients.clone(),
+            receiving,
             stages,
             places,
-            times: RequestTimes::default(),
-            traces: None,
-            browsers: Arc::new(Browsers::new(Vec::new(), Vec::new(), registry.clone())),
-            registry,
+            times,
+            traces,
+            pools,
+            keyspace_metrics,
         }
     }
 
-    /// Lets `add` extend the store's gRPC services with those that act on its client connections.
-    #[doc(hidden)]
+    /// Returns the gRPC services other than `KV`, `Watch` and `Lease`, without any check. The simulation's operators call them.
     #[must_use]
-    pub fn with_services(self, add: impl FnOnce(Routes, ClientConnections) -> Routes) -> Self {
-        Self { services: add(self.services, ClientConnections(Arc::clone(&self.open))), ..self }
-    }
-
-    /// Records latencies and call counts in `times`.
-    #[must_use]
-    pub fn timed_by(self, times: RequestTimes) -> Self {
-        self.guard.count_in(&times.calls.outcomes);
-        times.pools.get_or_init(|| Arc::clone(&self.pools));
-        Self { times, ..self }
-    }
-
-    /// Limits the number of concurrent requests and streams, and sets the capacity in bytes of the two memory pools for requests
-    /// and responses.
-    #[must_use]
-    pub fn admitting(self, requests_max: usize, pool_bytes: usize) -> Self {
-        self.pools.requests.set_capacity(requests_max);
-        self.pools.request_bytes.set_capacity(pool_bytes);
-        self.pools.response_bytes.set_capacity(pool_bytes);
-        self
-    }
-
-    /// With a name, holds back changes and calls to keyspaces until [`AuditLog::add_first_admin`](crate::AuditLog) has added that
-    /// admin on any store.
-    #[must_use]
-    pub fn awaiting_first_admin(self, name: Option<&str>) -> Self {
-        if let Some(name) = name {
-            self.guard.await_first_admin(name);
-        }
-        self
-    }
-
-    /// Restricts the admin API by `rules` while the cluster has no admin.
-    #[must_use]
-    pub fn without_admin(self, rules: Arc<WithoutAdmin>) -> Self {
-        self.guard.restrict_without_admin(rules);
-        self
-    }
-
-    /// Serves the web console's `routes` below `/console/` on the listeners of the admin API, to requests that have the header
-    /// [`CONSOLE_PROXY_HEADER`]. A browser does not send it, so these listeners need no defence against other sites' pages.
-    #[must_use]
-    pub fn with_console(self, routes: axum::Router) -> Self {
-        let console = tower::service_fn(move |request: Request<axum::body::Body>| {
-            let is_proxied = request.headers().contains_key(CONSOLE_PROXY_HEADER);
-            tower::ServiceExt::oneshot(if is_proxied { routes.clone() } else { axum::Router::new() }, request)
-        });
-        let console = axum::Router::new()
-            .route_service("/console/", console.clone())
-            .route_service("/console/{*path}", console);
-        Self { console, ..self }
-    }
-
-    /// Reports calls that change the cluster to `auditor`.
-    #[must_use]
-    pub fn audited_by(self, auditor: Arc<dyn Auditor>) -> Self {
-        Self { guard: self.guard.audited_by(auditor, self.receiving.clone()), ..self }
-    }
-
-    /// Allows HTTP requests from these foreign origins and, without TLS, only for these lower-case host names. `*` stands for all.
-    /// Without `hosts`, the cluster's own names are allowed.
-    #[must_use]
-    pub fn allowing(self, origins: Vec<String>, hosts: Vec<String>) -> Self {
-        Self { browsers: Arc::new(Browsers::new(origins, hosts, self.registry.clone())), ..self }
+    pub fn unguarded(&self) -> Routes {
+        self.services.clone()
     }
 
     /// Makes `pages`, which another listener serves, refuse `/metrics` under the host names that the client listeners refuse.
@@ -272,13 +283,6 @@ impl ClientServer {
         }))
     }
 
-    /// Serves each keyspace's metrics to its clients at `/metrics/keyspace`. `limits` has the quota of keyspaces without their own.
-    /// `None` turns the endpoint off, which is the default.
-    #[must_use]
-    pub fn with_keyspace_metrics(self, limits: Option<Limits>) -> Self {
-        Self { keyspace_metrics: limits, ..self }
-    }
-
     /// Returns the KV service of one keyspace for the store's own use, wherever its replicas are. It skips
     /// authorization.
     #[must_use]
@@ -292,12 +296,6 @@ impl ClientServer {
         BoxCloneService::new(
             ServiceBuilder::new().map_request(select_keyspace).service(self.forward.layer(routes)),
         )
-    }
-
-    /// Exports a trace span of each request to `traces`, if that is given.
-    #[must_use]
-    pub fn traced_by(self, traces: Option<Traces>) -> Self {
-        Self { traces, ..self }
     }
 
     /// Returns the services for callers in this process that present their own clients' credentials. The usual checks
@@ -342,18 +340,19 @@ impl ClientServer {
 
     /// Runs distributed rate limiting, which divides each keyspace's cluster-wide limits among the stores,
     /// until the future is dropped.
-    pub fn run_distributed_limits(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn run_distributed_limits(&self) -> BoxFuture<'static, ()> {
         self.forward.run_distributed_limits()
     }
 
     /// Moves calls and clients away from stores that cannot serve them, this one included, until the future is dropped.
-    pub fn follow_health(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn follow_health(&self) -> BoxFuture<'static, ()> {
         health_monitor::run(
-            self.node.clone(),
+            self.store.node.clone(),
             self.stages.clone(),
             self.forward.clone(),
             Arc::clone(&self.open),
         )
+        .boxed()
     }
 
     /// Closes the client listeners and fails the readiness probe. Then asks the clients to reconnect, a few at a time, and serves
@@ -363,8 +362,13 @@ impl ClientServer {
         self.open.drain().await;
     }
 
-    /// Serves one listener until `stop` is cancelled.
-    pub fn run(self, config: ListenerConfig, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    /// Serves one listener until `stop` is cancelled. A listener of the admin API passes the requests of `pontoon console` to `console`.
+    pub fn run(
+        self,
+        config: ListenerConfig,
+        console: Option<axum::Router>,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
         async move {
             let ListenerConfig { listener, keyspace, has_admin } = config;
             let draining = self.stages.draining.clone().cancelled_owned();
@@ -378,7 +382,9 @@ impl ClientServer {
                     pontoon_tls::accept_local(listener, places).take_until(Box::pin(stopped)).boxed()
                 }
             };
-            self.serve(accepted, Callers::Clients { bound: keyspace, has_admin }, stop.clone()).await;
+            let console = console.filter(|_| has_admin).map(behind_proxy).unwrap_or_default();
+            self.serve(accepted, Callers::Clients { bound: keyspace, has_admin, console }, stop.clone())
+                .await;
             stop.cancelled().await;
         }
         .boxed()
@@ -393,10 +399,15 @@ impl ClientServer {
     ) -> BoxFuture<'static, ()> {
         let places = Arc::clone(&self.places);
         let accepted = pipes.map(move |pipe| ClientStream::in_memory(pipe, &places)).boxed();
-        self.serve(accepted, Callers::Clients { bound: None, has_admin: false }, stop).boxed()
+        self.serve(
+            accepted,
+            Callers::Clients { bound: None, has_admin: false, console: axum::Router::new() },
+            stop,
+        )
+        .boxed()
     }
 
-    /// Like [`health::serve`], and charges the requests' memory to this store's pools.
+    /// Serves `routes` on a separate port until `stop` is cancelled, and charges the requests' memory to this store's pools.
     #[doc(hidden)]
     pub fn serve_pages(
         &self,
@@ -406,7 +417,7 @@ impl ClientServer {
         routes: axum::Router,
         stop: CancellationToken,
     ) -> BoxFuture<'static, ()> {
-        health::serve_within(Arc::clone(&self.pools), listener, tls, places, routes, stop)
+        health::serve(Arc::clone(&self.pools), listener, tls, places, routes, stop)
     }
 
     /// Serves the calls of the other stores until `stop` is cancelled.
@@ -420,24 +431,20 @@ impl ClientServer {
         callers: Callers,
         stop: CancellationToken,
     ) {
-        let (bound, has_admin, is_for_stores) = match callers {
-            Callers::Clients { bound, has_admin } => (bound, has_admin, false),
-            Callers::Stores => (None, true, true),
+        let (bound, has_admin, console, is_for_stores) = match callers {
+            Callers::Clients { bound, has_admin, console } => (bound, has_admin, console, false),
+            Callers::Stores => (None, true, axum::Router::new(), true),
         };
         let etcd = &self.etcd;
         // Allow twice the protobuf limit for JSON: base64 adds a third, and the text may contain a lot of white space.
         let json_bytes_max = 2 * etcd.message_bytes_max();
         let metrics = KeyspaceEndpoint {
-            node: self.node.clone(),
+            node: self.store.node.clone(),
             calls: Arc::clone(&self.times.calls),
             limits: self.keyspace_metrics,
         };
-        let health = GrpcHealth {
-            node: self.node.clone(),
-            registry: self.registry.clone(),
-            stages: self.stages.clone(),
-            stop: stop.clone(),
-        };
+        let health =
+            GrpcHealth { store: self.store.clone(), stages: self.stages.clone(), stop: stop.clone() };
         let bound = bound.map(|name| BoundKeyspace(name.into()));
         let services = self
             .services
@@ -445,8 +452,7 @@ impl ClientServer {
             .add_service(Streams::new(etcd.watch()))
             .add_service(etcd.lease())
             .add_service(HealthServer::new(health));
-        let pages =
-            self.pages.clone().merge(if has_admin { self.console.clone() } else { axum::Router::new() });
+        let pages = self.pages.clone().merge(console);
         let routes = Routes::from(services.into_axum_router().merge(pages));
         let router = InnerRouter {
             keys: etcd.kv_fast_path(),

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use http::HeaderMap;
 use pontoon_flow::{Class, PerClass};
+use pontoon_kv::internal::Accounts;
 use pontoon_measure::{Histogram, Times};
 use pontoon_proto::metadata::{CLASS, FORWARDED};
 
@@ -59,35 +60,28 @@ pub struct RequestTimes {
     by_method: Arc<[PerClass<Histogram>]>,
     queue: FairQueue,
     pub(crate) calls: Arc<Calls>,
-    pub(crate) accounts: Arc<pontoon_kv::internal::Accounts>,
+    pub(crate) accounts: Arc<Accounts>,
     /// The pools of the server that records here.
     pub(crate) pools: Arc<OnceLock<Arc<Pools>>>,
 }
 
 impl Default for RequestTimes {
     fn default() -> Self {
-        Self::with_fair_queue(FairQueue::default())
+        Self::new(FairQueue::default(), Arc::default())
     }
 }
 
 impl RequestTimes {
-    /// Creates empty statistics for a store whose requests go through `queue`.
+    /// Creates empty statistics for a store whose requests go through `queue`, and are billed to `accounts`.
     #[must_use]
-    pub fn with_fair_queue(queue: FairQueue) -> Self {
+    pub fn new(queue: FairQueue, accounts: Arc<Accounts>) -> Self {
         Self {
             by_method: timed().map(|_| PerClass::default()).collect(),
             queue,
             calls: Arc::default(),
-            accounts: Arc::default(),
+            accounts,
             pools: Arc::default(),
         }
-    }
-
-    /// Bills the requests to the accounts of this engine's keyspaces.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn billed_to(self, engine: &pontoon_kv::Engine) -> Self {
-        Self { accounts: Arc::clone(engine.accounts()), ..self }
     }
 
     pub(crate) fn fair_queue(&self) -> &FairQueue {

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::KeyspaceDirectory;
+use pontoon_cluster::StoreHandle;
 use pontoon_cluster::diagnosis::Explanation;
 use pontoon_cluster::diagnosis::{REQUEST_SLOTS, WATCHER_SLOTS};
 use pontoon_measure::Times;
+use pontoon_node::ChangedGroups;
 use pontoon_node::meta::Registry;
-use pontoon_node::{ChangedGroups, Node};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex};
@@ -58,7 +58,7 @@ struct Progress {
 /// The latencies and busiest groups of one store over the last minute, computed from periodic samples.
 #[derive(Debug)]
 pub struct RecentStats {
-    node: Node,
+    store: StoreHandle,
     requests: RequestTimes,
     samples: Mutex<VecDeque<Sample>>,
     /// The CPU clock, and its reading at each of `samples`. A reading opens two files for each thread, so only
@@ -73,30 +73,29 @@ pub struct RecentStats {
 
 impl RecentStats {
     /// Creates the statistics, and takes the first sample of the latency histograms.
-    pub fn new(node: Node, requests: RequestTimes) -> Arc<Self> {
-        let (now, changed) = (Instant::now(), node.changed_groups());
+    pub fn new(store: StoreHandle, requests: RequestTimes) -> Arc<Self> {
+        let (now, changed) = (Instant::now(), store.node.changed_groups());
         let groups = Mutex::new(Progress { began: now, ended: now, commits: GroupMap::default() });
         let recent =
-            Self { node, requests, samples: Mutex::default(), cpu: Mutex::default(), groups, changed };
+            Self { store, requests, samples: Mutex::default(), cpu: Mutex::default(), groups, changed };
         recent.sample();
         Arc::new(recent)
     }
 
-    /// Samples the latency histograms and the groups' commit indexes periodically. Runs forever.
+    /// Periodically samples the latency histograms, the CPU clock, the groups' commit indexes, and the watchers and sizes of the active
+    /// keyspaces. Runs forever.
     pub async fn watch(self: Arc<Self>) {
-        self.watch_with(Arc::default()).await;
-    }
-
-    /// Like [`Self::watch`], and also samples the watchers and sizes of the active keyspaces in `directory`.
-    pub async fn watch_with(self: Arc<Self>, directory: Arc<KeyspaceDirectory>) {
+        self.sample_cpu();
         for n in 1_usize.. {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.requests.calls.outcomes.advance(|group| {
-                directory
+                self.store
+                    .directory
                     .keyspace(group)
                     .map_or((0, 0), |keyspace| (keyspace.watch_count(), keyspace.size_bytes()))
             });
-            self.requests.calls.experience.advance(&self.node, SAMPLE_INTERVAL);
+            self.requests.calls.experience.advance(&self.store.node, SAMPLE_INTERVAL);
+            self.sample_cpu();
             self.sample();
             if n.is_multiple_of(SAMPLES_PER_GROUP_SAMPLE) {
                 self.sample_groups();
@@ -105,7 +104,7 @@ impl RecentStats {
     }
 
     fn now(&self) -> Sample {
-        let (requests, node) = (&self.requests, &self.node);
+        let (requests, node) = (&self.requests, &self.store.node);
         Sample {
             at: Instant::now(),
             times: [
@@ -127,7 +126,6 @@ impl RecentStats {
     }
 
     fn sample(&self) {
-        self.sample_cpu();
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         samples.push_back(self.now());
         if samples.len() > SAMPLES_MAX
@@ -212,7 +210,7 @@ impl RecentStats {
     /// Returns what the store and its clients have experienced.
     #[doc(hidden)]
     pub fn symptoms(&self) -> api::Symptoms {
-        self.requests.calls.experience.report(&self.node)
+        self.requests.calls.experience.report(&self.store.node)
     }
 
     /// Records that the process has not run for this long.
@@ -260,8 +258,8 @@ impl RecentStats {
         let mut busy: Vec<_> = commits
             .iter()
             .filter_map(|(group, commit)| {
-                let entries = self.node.progress(*group)?.0.0.saturating_sub(commit.0);
-                (entries > 0 && self.node.leads(*group)).then_some((*group, entries, window))
+                let entries = self.store.node.progress(*group)?.0.0.saturating_sub(commit.0);
+                (entries > 0 && self.store.node.leads(*group)).then_some((*group, entries, window))
             })
             .collect();
         busy.sort_by_key(|(group, entries, _)| (std::cmp::Reverse(*entries), *group));

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt as _};
+use pontoon_cluster::StoreHandle;
 use pontoon_flow::part_of;
 use pontoon_kv::{Demand, Limited, Tenant};
-use pontoon_node::meta::Registry;
 use pontoon_proto::v1::GetLimitsRequest;
 use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use crate::forward::channels::{Channels, Traffic};
 use crate::forward::relay::Relay;
@@ -55,8 +55,7 @@ struct Polled {
 /// Polls the other stores for their demand: the load that they see on a rate-limited keyspace.
 #[derive(Clone)]
 pub(crate) struct DemandPoller {
-    pub(crate) own: StoreId,
-    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) store: StoreHandle,
     pub(crate) channels: Channels,
     pub(crate) relay: Relay,
 }
@@ -135,10 +134,10 @@ impl DemandPoller {
 
     /// The keyspace's name, and the other stores that have a replica of it.
     fn stores(&self, group: GroupId) -> Option<(String, Vec<StoreId>)> {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         let record = registry.group(group)?;
         let others = record.replicas.iter().map(|replica| StoreId(replica.store));
-        Some((record.name.clone(), others.filter(|store| *store != self.own).collect()))
+        Some((record.name.clone(), others.filter(|store| *store != self.store.header.store).collect()))
     }
 
     async fn poll_store(&self, store: StoreId, keyspace: &str) -> Option<Demand> {

@@ -1,11 +1,8 @@
 //! Finds the listeners that other machines can reach, and refuses those that would serve strangers.
 
-use std::sync::Arc;
-
 use pontoon_cluster::{Endpoint, HostPort, UsageError};
-use pontoon_gateway::{Exposure, Tls};
-use pontoon_node::meta::Registry;
-use tokio::sync::watch;
+use pontoon_gateway::ExposedPorts;
+use pontoon_tls::ServerTls;
 
 use crate::config::Config;
 
@@ -74,12 +71,16 @@ pub(super) async fn check(config: &Config) -> Result<(), UsageError> {
 }
 
 /// Determines whether other machines can use this store's admin API and peer port.
-pub(super) fn of(config: &Config, tls: &Tls, registry: watch::Receiver<Arc<Registry>>) -> Exposure {
+pub(super) fn ports(config: &Config, metrics_tls: Option<ServerTls>) -> ExposedPorts {
     let clients = config.listen_client.iter().map(|listener| &listener.address);
     let serving: Vec<_> =
         if config.listen_admin.is_empty() { clients.collect() } else { admin_addresses(config).collect() };
     let open = serving.into_iter().filter(|address| config.access.insecure && !address.is_loopback());
-    let peer_port = (!config.listen_peer.is_loopback()).then(|| config.listen_peer.to_string());
-    Exposure::new(open.map(ToString::to_string).collect(), config.tls.client_auth, registry)
-        .with_peer_port(peer_port, tls)
+    let peer = (!config.listen_peer.is_loopback()).then(|| config.listen_peer.to_string());
+    ExposedPorts {
+        admin: open.map(ToString::to_string).collect(),
+        requires_certificates: config.tls.client_auth,
+        peer,
+        metrics_tls,
+    }
 }

@@ -124,7 +124,7 @@ impl Prepared {
         let retry = StartupRetry::new();
         let mut listeners = Listeners::bind(config, retry).await?;
         // Retry loading the TLS files: during a renewal, the certificate and the key briefly do not match.
-        let tls = retry.wait(async || Tls::load_with(&config.tls, &config.tls_policy), |_| true).await;
+        let tls = retry.wait(async || Tls::load(&config.tls, &config.tls_policy), |_| true).await;
         let tls = tls.map_err(|error| anyhow::Error::msg(error.to_string()))?;
         if let Some(metrics) = &config.metrics_tls {
             let load = async || {

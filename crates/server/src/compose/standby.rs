@@ -1,21 +1,22 @@
-//! Connects a standby's follower, and a primary's heartbeats, to their own store.
+//! Runs a standby's follower, and connects it to its own store.
 
 use axum::http::Request;
-use futures_util::future::BoxFuture;
-use pontoon_admin::AdminService;
-use pontoon_archive::{Event, Session};
+use pontoon_archive::{Event, Session, StandbyTask};
+use pontoon_assembly::Services;
+use pontoon_cluster::runtime::Runtime;
 use pontoon_gateway::ClientServer;
-use pontoon_proto::v1::admin_server::Admin as _;
-use pontoon_proto::v1::{HealthRequest, HealthResponse};
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
 use tower::ServiceExt as _;
+
+use super::key_file;
+use crate::config::Config;
 
 /// The timeout of the follower's calls, some of which replicate megabytes.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// Returns a session with the rights of the store's own user on its Unix socket. Its changes are audited.
-pub(super) fn session(server: &ClientServer) -> Session {
+fn session(server: &ClientServer) -> Session {
     let as_own_user = |mut request: Request<Body>| {
         request.extensions_mut().insert(ConnectionInfo { is_own_user: true, ..ConnectionInfo::default() });
         request
@@ -27,15 +28,18 @@ pub(super) fn session(server: &ClientServer) -> Session {
     })
 }
 
-/// Returns a function that collects the state of each store's continuous backup.
-pub(super) fn ask_health(
-    admin: AdminService,
-) -> Box<dyn Fn() -> BoxFuture<'static, Option<HealthResponse>> + Send + Sync> {
-    Box::new(move || {
-        let (admin, request) = (
-            admin.clone(),
-            tonic::Request::new(HealthRequest { backups_only: true, ..HealthRequest::default() }),
-        );
-        Box::pin(async move { admin.health(request).await.ok().map(tonic::Response::into_inner) })
-    })
+/// Starts the follower, if the store is configured as a standby.
+pub(super) fn follow(config: &Config, runtime: &Runtime, services: &Services) {
+    let Some(of) = config.standby.clone() else { return };
+    runtime.background(key_file::watch(of.key_file, of.bucket.clone()));
+    let task = StandbyTask::new(runtime.store.clone(), session(&services.server), of.bucket, of.history);
+    let (admin, first_admin, stop) =
+        (services.admin.clone(), config.access.initial_admin.clone(), runtime.stop.clone());
+    runtime.spawn(async move {
+        // A cluster that has the primary's admins would never add its own first one.
+        if let Some(name) = first_admin {
+            stop.run_until_cancelled(admin.audit_log.add_first_admin(&name, &admin.default_keyspace)).await;
+        }
+        task.run(stop.cancelled_owned()).await;
+    });
 }

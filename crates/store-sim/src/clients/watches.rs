@@ -146,7 +146,7 @@ pub(super) async fn record(tenant: Arc<Tenant>) {
         let create = create_request(&interest, next());
         let Ok(mut stream) = Stream::open(tenant.connect().await, create).await else { continue };
         let (directory, store) =
-            (Arc::clone(&stream.connection.services.directory), stream.connection.process.store);
+            (Arc::clone(&stream.connection.services.store.directory), stream.connection.process.store);
         let applied = || directory.find(&tenant.name).map_or(0, |keyspace| keyspace.revision());
         loop {
             let is_due = applied() >= next();

@@ -71,7 +71,7 @@ impl Connector for Endpoints {
 
     fn connect(&self, endpoint: usize) -> BoxFuture<'_, Result<Channel, String>> {
         let serving =
-            self.cluster.process(self.stores[endpoint]).and_then(|it| Some((it.services()?.admin?, it)));
+            self.cluster.process(self.stores[endpoint]).and_then(|it| Some((it.services()?.admin, it)));
         let channel =
             serving.map(|(routes, process)| channel(Arc::clone(&self.cluster.site), process, routes));
         std::future::ready(channel.ok_or_else(|| format!("{} is down", self.address(endpoint)))).boxed()

@@ -28,10 +28,9 @@ pub(super) async fn follow(cluster: Arc<Cluster>) {
             else {
                 continue;
             };
-            let session = Session::new(services.admin.clone().expect("the store has the admin API"));
-            let (registry, bucket) =
-                (services.watched_registry(), cluster.site.objects.bucket(&process.life));
-            let task = StandbyTask::new(services.node, services.engine, registry, session, bucket, None);
+            let session = Session::new(services.admin);
+            let task =
+                StandbyTask::new(services.store, session, cluster.site.objects.bucket(&process.life), None);
             tokio::select! { biased; () = process.stopping() => {}, () = Box::pin(task.while_leading()) => {} }
         }
     };

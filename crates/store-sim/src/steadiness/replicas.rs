@@ -70,7 +70,7 @@ impl Run<'_> {
         try_join_all((0..MISSED_PUTS).map(|_| put())).await?;
         self.require(BRIEF_OUTAGE, &event, |calls| is_brief(calls, began)).await;
 
-        let missed = at.services.node.progress(group).context("the leader has a replica")?.1;
+        let missed = at.services.store.node.progress(group).context("the leader has a replica")?.1;
         self.degrade(store, self.voters(number)?, |link| link.bytes_per_ms = SLOW_BYTES_PER_MS);
         cluster.start(store);
         let services =
@@ -81,7 +81,7 @@ impl Run<'_> {
             self.add_client(store, number).await?;
         }
         let (joined, applied) =
-            (began.elapsed(), || returned.node.progress(group).map(|(_, applied)| applied));
+            (began.elapsed(), || returned.store.node.progress(group).map(|(_, applied)| applied));
         sleep_until(began + 2 * OUTAGE_MAX).await;
         ensure!(joined > OUTAGE_MAX || applied() < Some(missed), "{event}, but has caught up too soon");
         let is_unnoticed =
@@ -136,7 +136,7 @@ impl Run<'_> {
         while Instant::now() < until {
             sleep(Duration::from_millis(100)).await;
             let services = cluster.process(store).and_then(|it| it.services());
-            led = services.map_or(0, |it| it.node.groups_led()).max(led);
+            led = services.map_or(0, |it| it.store.node.groups_led()).max(led);
         }
         let elections: Vec<_> =
             self.terms().iter().zip(&before).map(|(after, before)| after - before).collect();

@@ -1,6 +1,6 @@
 //! The store processes of a secure cluster, their disks, and the proxies on their peer links.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::{Mutex, MutexGuard};

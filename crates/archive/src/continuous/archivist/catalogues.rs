@@ -69,18 +69,18 @@ impl Archivist {
     /// Compares the registry with the last catalogue at every whole second.
     async fn observe_registry(&self, changes: mpsc::Sender<Change>, catalogued: &SharedCatalogued) {
         let mut last: Option<(Arc<Registry>, (Catalogue, Extras))> = None;
-        let (mut watched, mut changed_ms, mut due_ms) = (self.registry.clone(), 0, 0);
+        let (mut watched, mut changed_ms, mut due_ms) = (self.store.registry.clone(), 0, 0);
         while let Ok(slot) = changes.reserve().await {
             // A new leader may not have applied the latest registry entries yet, so it first waits for a read
             // barrier.
-            if !self.node.leads(META_GROUP)
-                || (last.is_none() && self.node.read_barrier(META_GROUP).await.is_err())
+            if !self.store.node.leads(META_GROUP)
+                || (last.is_none() && self.store.node.read_barrier(META_GROUP).await.is_err())
             {
                 last = None;
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
                 continue;
             }
-            crate::clock::synchronize(&self.node, &self.registry.borrow());
+            crate::clock::synchronize(&self.store.node, &self.store.registry.borrow());
             let observed_ms = now_ms();
             let (registry, has_changed) = {
                 let current = watched.borrow_and_update();
@@ -137,13 +137,13 @@ impl Archivist {
                 update(catalogued, |it| it.queued -= 1);
                 self.count_catalogue(work, change.registry.groups.keys().copied().max().unwrap_or(0));
                 newest = Some(change.registry);
-            } else if !self.node.leads(META_GROUP) {
+            } else if !self.store.node.leads(META_GROUP) {
                 report(&Ok(()));
                 continue;
             }
             if let Some(registry) = &newest
                 && changes.is_empty()
-                && self.node.leads(META_GROUP)
+                && self.store.node.leads(META_GROUP)
                 && cleaned.is_none_or(|at| at.elapsed() > period)
                 && report(&self.clean(bucket, &mut uploaded, registry).await)
             {
@@ -160,7 +160,7 @@ impl Archivist {
         uploaded: &mut Uploaded,
         newest: &Registry,
     ) -> Result<(), BucketError> {
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         let oldest_ms = self.oldest_ms();
         compat::groups::prune_deleted(bucket, &registry, &mut uploaded.gone, oldest_ms).await?;
         Catalogue::clean(bucket, oldest_ms).await?;

@@ -1,7 +1,6 @@
 //! Carries out the registry's erasures in the bucket, and reports what remains. Only the registry's leader does that.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_bucket::{Bucket, BucketError};
@@ -65,9 +64,11 @@ impl Archivist {
         let mut searches = Searches::new();
         loop {
             tokio::time::sleep(RETRY_DELAY).await;
-            let registry = Arc::clone(&self.registry.borrow());
-            let unfinished =
-                registry.erasures().values().filter(|it| !it.is_finished() && self.node.leads(META_GROUP));
+            let registry = self.store.registry();
+            let unfinished = registry
+                .erasures()
+                .values()
+                .filter(|it| !it.is_finished() && self.store.node.leads(META_GROUP));
             let unfinished: Vec<_> = unfinished.collect();
             let interval = self.check_period().min(SEARCH_INTERVAL_MAX);
             let requests: BTreeSet<_> = unfinished.iter().map(|it| request_of(it)).collect();
@@ -88,7 +89,8 @@ impl Archivist {
             for (erasure, places) in reports.into_iter().filter(|(erasure, places)| erasure.backup != *places)
             {
                 // The next round proposes it again.
-                let _ = change_control(&self.node, &ControlCommand::report_erasure(erasure, places)).await;
+                let _ =
+                    change_control(&self.store.node, &ControlCommand::report_erasure(erasure, places)).await;
             }
         }
     }
@@ -133,8 +135,13 @@ impl Archivist {
         due: &[&Erasure],
     ) -> Result<Vec<Vec<ErasurePlace>>, BucketError> {
         let groups = due.iter().flat_map(|erasure| erasure.groups()).collect();
-        let (own, others) =
-            history::partition(&self.bucket, self.cluster, registry, self.node.identity().lineage).await?;
+        let (own, others) = history::partition(
+            &self.bucket,
+            self.store.header.cluster,
+            registry,
+            self.store.node.identity().lineage,
+        )
+        .await?;
         let mut places = vec![Vec::new(); due.len()];
         let mut add = |place: &dyn Fn(&Erasure) -> Option<ErasurePlace>| {
             places.iter_mut().zip(due).for_each(|(places, erasure)| places.extend(place(erasure)));

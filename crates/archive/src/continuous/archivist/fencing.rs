@@ -4,7 +4,6 @@
 //! that no write follows.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -56,14 +55,14 @@ impl Archivist {
         let mut writer = HeartbeatWriter::default();
         loop {
             let (known, fenced) = (ownership.current(), self.fenced_groups());
-            let read = self.engine.fence_gate().awaited_read();
+            let read = self.store.engine.fence_gate().awaited_read();
             // Ignore errors of the bucket: the uploads report them.
             let is_fresh = ownership.read(bucket).await.is_ok();
             if is_fresh {
                 self.update_gate(&ownership, read, work);
             }
             let fence = ownership.current();
-            self.engine.set_taken_over(fence.all.is_some());
+            self.store.engine.set_taken_over(fence.all.is_some());
             if fence.newest() > known.newest() {
                 tracing::warn!(
                     "a standby is being promoted; its keyspaces are fenced here, and reject clients"
@@ -76,7 +75,7 @@ impl Archivist {
                 self.confirm_incoming(bucket, &mut stopped).await;
             }
             let is_retired = fence.all.is_some() && fence.newest() == Some(confirmed);
-            if ownership.has_standby() && self.node.leads(META_GROUP) && !is_retired {
+            if ownership.has_standby() && self.store.node.leads(META_GROUP) && !is_retired {
                 let written = self.write_heartbeat(bucket, &fence, work, peers, &mut writer, confirmed);
                 confirmed = written.await.unwrap_or(confirmed);
                 if cleaned.elapsed() >= CLEAN_INTERVAL {
@@ -87,19 +86,19 @@ impl Archivist {
             } else {
                 writer = HeartbeatWriter::default();
             }
-            let is_idle = is_fresh && !self.engine.fence_gate().has_standby();
+            let is_idle = is_fresh && !self.store.engine.fence_gate().has_standby();
             tokio::time::sleep(if is_idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
 
     /// Tells the standby which incoming groups its fence has stopped. `written` has the confirmations that the bucket has.
     async fn confirm_incoming(&self, bucket: &Bucket, written: &mut BTreeSet<Confirmation>) {
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         for replica in self.replicas() {
             let group = replica.group();
             // The fence is read first. A group that is incoming after that has not been opened before it.
             if let Some(confirmation) = replica.standby_fence().map(|fence| (fence, group.0))
-                && self.node.leads(group)
+                && self.store.node.leads(group)
                 && replica.ownership(&registry).is_incoming()
                 && !written.contains(&confirmation)
                 && incoming::write(bucket, confirmation).await.is_ok()
@@ -111,9 +110,10 @@ impl Archivist {
 
     /// Returns the local replicas that can be fenced. Logs can be from the cluster version 0.5.
     pub(super) fn replicas(&self) -> Vec<Source> {
-        let has_0_5 = self.registry.borrow().version() >= ClusterVersion::V0_5;
-        let logs = if has_0_5 { self.directory.logs() } else { Vec::new() };
-        self.engine
+        let has_0_5 = self.store.registry.borrow().version() >= ClusterVersion::V0_5;
+        let logs = if has_0_5 { self.store.directory.logs() } else { Vec::new() };
+        self.store
+            .engine
             .keyspaces()
             .into_iter()
             .map(Source::Keyspace)
@@ -128,19 +128,19 @@ impl Archivist {
     /// Applies a record to the groups that this store leads. `outdated` has the fences that were applied before the record
     /// was read. Only those are lifted, because another store may have applied any other one from a newer record.
     async fn apply_fence(&self, fence: &Fence, outdated: HashMap<GroupId, u64>) {
-        let registry = Arc::clone(&self.registry.borrow());
+        let registry = self.store.registry();
         let wanted = |group| wanted_fence(&registry, fence, group);
         if fence.newest().is_some() {
-            let dormant = self.node.dormant_groups(GroupId(0), usize::MAX).into_iter();
+            let dormant = self.store.node.dormant_groups(GroupId(0), usize::MAX).into_iter();
             for (group, _) in dormant.filter(|(group, _)| wanted(*group).is_some()).take(WOKEN_MAX) {
-                self.node.wake(group, Need::Soon);
+                self.store.node.wake(group, Need::Soon);
             }
         }
         let mut due = Vec::new();
         for replica in self.replicas() {
             let (group, is_loading) = (replica.group(), replica.is_loading());
             let raises_term = matches!(replica, Source::Keyspace(_));
-            if !self.node.leads(group) {
+            if !self.store.node.leads(group) {
                 continue;
             }
             let (mut wanted, mut commands) = (wanted(group), Vec::new());
@@ -164,7 +164,7 @@ impl Archivist {
         let propose = |(group, commands): (GroupId, Vec<bytes::Bytes>)| async move {
             for command in commands {
                 // The next poll tries again.
-                if self.node.propose(group, command).await.is_err() {
+                if self.store.node.propose(group, command).await.is_err() {
                     return;
                 }
             }
@@ -184,15 +184,15 @@ impl Archivist {
         mut confirmed: u64,
     ) -> Result<u64, BucketError> {
         if let Some(newest) = fence.newest().filter(|newest| *newest != confirmed)
-            && self.node.read_barrier(META_GROUP).await.is_ok()
+            && self.store.node.read_barrier(META_GROUP).await.is_ok()
         {
             let at_ms = Catalogue::times(bucket).await?.pop().map_or(0, |last| last + 1).max(now_ms());
-            let catalogue = Catalogue::encode_registry(&Arc::clone(&self.registry.borrow()), Vec::new());
+            let catalogue = Catalogue::encode_registry(&self.store.registry(), Vec::new());
             bucket.put(&Catalogue::object(at_ms), catalogue.into()).await?;
             self.count_upload(work);
             confirmed = newest;
         }
-        let heartbeat = peers.heartbeat(self.engine.works().details());
+        let heartbeat = peers.heartbeat(self.store.works().details());
         writer.write(bucket, Heartbeat { fence: confirmed, ..heartbeat }, now_ms()).await.map(|()| confirmed)
     }
 }

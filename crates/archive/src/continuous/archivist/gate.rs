@@ -4,7 +4,6 @@
 //! without the ownership log. If it cannot reach the bucket, a majority of the stores can answer for it: they have served all
 //! along, and know of no fence.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_bucket::Bucket;
@@ -34,23 +33,26 @@ fn is_vouched_for(health: &HealthResponse) -> bool {
 
 impl Archivist {
     pub(super) fn close_gate(&self) {
-        let gate = self.engine.fence_gate();
-        gate.set_standby(self.node.log().note(NOTE).is_some_and(|note| !note.is_empty()));
+        let gate = self.store.engine.fence_gate();
+        gate.set_standby(self.store.node.log().note(NOTE).is_some_and(|note| !note.is_empty()));
         gate.close();
         self.exempt_audit_log();
     }
 
     /// The operators cannot change the cluster without the audit log.
     fn exempt_audit_log(&self) {
-        self.engine.fence_gate().exempt(self.registry.borrow().group_named(AUDIT_NAME).map(GroupRecord::id));
+        self.store
+            .engine
+            .fence_gate()
+            .exempt(self.store.registry.borrow().group_named(AUDIT_NAME).map(GroupRecord::id));
     }
 
     fn record_standby(&self, has_standby: bool) {
-        let gate = self.engine.fence_gate();
+        let gate = self.store.engine.fence_gate();
         if gate.has_standby() != has_standby {
             let note: &[u8] = if has_standby { b"1" } else { b"" };
             // A log that fails stops the store.
-            let _ = self.node.log().submit_note(NOTE, note, Box::new(drop));
+            let _ = self.store.node.log().submit_note(NOTE, note, Box::new(drop));
             gate.set_standby(has_standby);
         }
     }
@@ -58,16 +60,21 @@ impl Archivist {
     /// Reads the ownership log before the store may upload, because clients must not wait for a quorum of the registry. Returns
     /// the history and its log. Ignores errors of the bucket, which the caller meets too.
     pub(super) async fn read_fence_early(&self, work: &Work) -> Option<(Bucket, Ownership)> {
-        let (gate, own) = (self.engine.fence_gate(), self.node.identity().lineage);
-        let (read, registry) = (gate.awaited_read(), Arc::clone(&self.registry.borrow()));
+        let (gate, own) = (self.store.engine.fence_gate(), self.store.node.identity().lineage);
+        let (read, registry) = (gate.awaited_read(), self.store.registry());
         if read.is_none() && !gate.has_standby() {
             return None;
         }
         let root = self.bucket.key_id().and_then(|id| self.bucket.encrypting_with(&id));
-        let Some(history) =
-            history::attach(root.as_ref().unwrap_or(&self.bucket), self.cluster, &registry, own, false)
-                .await
-                .ok()?
+        let Some(history) = history::attach(
+            root.as_ref().unwrap_or(&self.bucket),
+            self.store.header.cluster,
+            &registry,
+            own,
+            false,
+        )
+        .await
+        .ok()?
         else {
             // A store that knows of a standby may lack the history's key.
             read.into_iter().filter(|_| !gate.has_standby()).for_each(|read| gate.open(read));
@@ -81,8 +88,8 @@ impl Archivist {
 
     /// Asks the other stores while this one has not read the ownership log, until the future is dropped.
     pub(super) async fn consult_peers(&self, health: &AskHealth, work: &Work) {
-        let (gate, mut awaited) = (self.engine.fence_gate(), None);
-        let report = || self.engine.works().details::<FenceReport>().unwrap_or_default();
+        let (gate, mut awaited) = (self.store.engine.fence_gate(), None);
+        let report = || self.store.works().details::<FenceReport>().unwrap_or_default();
         work.details(report());
         loop {
             let read = gate.awaited_read();
@@ -104,14 +111,14 @@ impl Archivist {
     /// Holds back the groups that the last record is not applied to, and reports that. `read` is what the gate awaited before that
     /// record was read.
     pub(super) fn update_gate(&self, ownership: &Ownership, read: Option<u64>, work: &Work) {
-        let (gate, fence) = (self.engine.fence_gate(), ownership.current());
+        let (gate, fence) = (self.store.engine.fence_gate(), ownership.current());
         let (held, is_served) =
             if ownership.exists() { self.compare_with(&fence) } else { (Held::default(), true) };
         self.exempt_audit_log();
         gate.hold(held);
         self.record_standby(ownership.has_standby() || fence.newest().is_some());
         read.into_iter().for_each(|read| gate.open(read));
-        let before: FenceReport = self.engine.works().details().unwrap_or_default();
+        let before: FenceReport = self.store.works().details().unwrap_or_default();
         work.details(FenceReport {
             is_unfenced: fence.newest().is_none(),
             served_record: if is_served { ownership.number() } else { before.served_record },
@@ -121,8 +128,7 @@ impl Archivist {
 
     /// Returns the groups that lack a record's fence or raise, and whether all open replicas serve that it does not fence.
     fn compare_with(&self, fence: &Fence) -> (Held, bool) {
-        let (registry, mut held, mut is_served) =
-            (Arc::clone(&self.registry.borrow()), Held::default(), true);
+        let (registry, mut held, mut is_served) = (self.store.registry(), Held::default(), true);
         let wanted = |group| wanted_fence(&registry, fence, group).is_some();
         if fence.newest().is_some() {
             held.groups =
@@ -136,7 +142,7 @@ impl Archivist {
                 || registry.group(*group).is_none_or(|record| record.kind() != GroupKind::Log)
         };
         let raised = fence.raises.keys().map(|group| GroupId(*group)).filter(can_raise);
-        held.groups.extend(raised.filter(|group| self.node.log().replica(*group).is_some()));
+        held.groups.extend(raised.filter(|group| self.store.node.log().replica(*group).is_some()));
         for replica in self.replicas() {
             let (group, is_fenced) = (replica.group(), replica.standby_fence().is_some());
             let raise = fence.raises.get(&group.0).filter(|_| !replica.is_loading());

@@ -86,7 +86,7 @@ pub(super) async fn rescue_data_keys(history: &Bucket) {
 impl Archivist {
     /// Whether uploads to `bucket` must be sealed with data keys.
     pub(super) fn needs_data_keys(&self, bucket: &Bucket) -> bool {
-        self.registry.borrow().version() >= ClusterVersion::V0_5 && bucket.key_id().is_some()
+        self.store.registry.borrow().version() >= ClusterVersion::V0_5 && bucket.key_id().is_some()
     }
 
     /// Returns the client with which this store may upload, after it has recorded that client's key.
@@ -94,17 +94,19 @@ impl Archivist {
         let keys = match registry.backup_keys() {
             Some(keys) => keys.clone(),
             None => {
-                let own = self.node.identity().lineage;
-                let current = history::newest_key(&self.bucket, self.cluster, registry, own).await?;
+                let own = self.store.node.identity().lineage;
+                let current =
+                    history::newest_key(&self.bucket, self.store.header.cluster, registry, own).await?;
                 BackupKeys { current: current.unwrap_or_default(), retired: Vec::new() }
             }
         };
         let bucket = self.keys.choose(&self.bucket, &keys)?;
         let key = bucket.key_id().unwrap_or_default();
         let is_news = key != keys.current || (registry.backup_keys().is_none() && !key.is_empty());
-        if is_news && self.node.require(registry, ClusterVersion::V0_5).is_ok() {
+        if is_news && self.store.node.require(registry, ClusterVersion::V0_5).is_ok() {
             let reply =
-                change_control(&self.node, &ControlCommand::change_backup_key(&keys.current, &key)).await;
+                change_control(&self.store.node, &ControlCommand::change_backup_key(&keys.current, &key))
+                    .await;
             let reply = reply.map_err(|error| NotAdmitted::NotRecorded(error.to_string()))?;
             if !reply.is_done() {
                 return Err(NotAdmitted::NotRecorded(reply.error));
@@ -127,18 +129,18 @@ impl Archivist {
         drop(registry);
         loop {
             tokio::time::sleep(RETRY_DELAY).await;
-            let registry = Arc::clone(&self.registry.borrow());
+            let registry = self.store.registry();
             let current = inputs(&registry, self.bucket.key_ids());
             if current == decided {
                 continue;
             }
             let is_unchanged = async {
-                let (root, own) = (self.admit(&registry).await?, self.node.identity().lineage);
+                let (root, own) = (self.admit(&registry).await?, self.store.node.identity().lineage);
                 if root.key_id() != bucket.key_id() {
                     return Ok(false);
                 }
                 // A history is found only with its key, which may have been removed from the file.
-                let found = history::attach(&root, self.cluster, &registry, own, false).await?;
+                let found = history::attach(&root, self.store.header.cluster, &registry, own, false).await?;
                 Ok(found.is_some_and(|it| it.place() == bucket.place()))
             };
             match is_unchanged.await {

@@ -5,10 +5,11 @@
 //! Large pieces are streamed concurrently, so that they do not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use pontoon_bucket::Bucket;
+use pontoon_cluster::Components;
 use pontoon_measure::works::Work;
 use pontoon_node::ChangedGroups;
 use pontoon_node::meta::META_GROUP;
@@ -128,7 +129,7 @@ impl<'a> Uploader<'a> {
         coverage: Coverage,
         interval: Duration,
     ) -> Self {
-        let (node, period) = (&archivist.node, archivist.check_period());
+        let (node, period) = (&archivist.store.node, archivist.check_period());
         Self {
             archivist,
             bucket,
@@ -184,7 +185,7 @@ impl<'a> Uploader<'a> {
 
     /// The local replica of a group, if it is open.
     fn source(&self, group: GroupId) -> Option<Source> {
-        let Archivist { engine, directory, .. } = self.archivist;
+        let Components { engine, directory, .. } = &*self.archivist.store;
         engine.keyspace(group).map(Source::Keyspace).or_else(|| directory.open_log(group).map(Source::Log))
     }
 
@@ -215,8 +216,8 @@ impl<'a> Uploader<'a> {
     /// uploaded now, each with the time since which its backup has lagged.
     fn sample(&mut self) -> Vec<(Instant, GroupId, Source)> {
         let (archivist, now, mut due) = (self.archivist, Instant::now(), Vec::new());
-        crate::clock::synchronize(&archivist.node, &archivist.registry.borrow());
-        let (node, previous_ms) = (&archivist.node, std::mem::replace(&mut self.observed_ms, now_ms()));
+        crate::clock::synchronize(&archivist.store.node, &archivist.store.registry.borrow());
+        let (node, previous_ms) = (&archivist.store.node, std::mem::replace(&mut self.observed_ms, now_ms()));
         let is_new_second = next_second_ms(previous_ms) <= self.observed_ms;
         let to_next_second = Duration::from_millis(next_second_ms(self.observed_ms) - self.observed_ms);
         self.next_tick = Instant::now() + SAMPLE_INTERVAL.min(self.interval).min(to_next_second);
@@ -241,7 +242,7 @@ impl<'a> Uploader<'a> {
                 self.begin_leadership(id, term, None);
             }
             let Some(group) = self.groups.get_mut(&id) else { continue };
-            if source.is_left_out(&archivist.registry.borrow()) {
+            if source.is_left_out(&archivist.store.registry.borrow()) {
                 // Such a keyspace has no writes to lose. A standby's copy stays in this state for good.
                 (group.behind, group.trouble) = (None, None);
                 self.coverage.left_out(id);
@@ -263,7 +264,7 @@ impl<'a> Uploader<'a> {
                 group.progress = self.maintenance.progress(id, group, revision);
                 group.is_aged = archivist.is_aged(group.progress.as_ref().and_then(|it| it.hot_since_ms));
                 if let Some(last) = group.progress.as_mut().and_then(|progress| progress.last.as_mut()) {
-                    last.may_be_incoming = archivist.registry.borrow().restore_source(id.0).is_some();
+                    last.may_be_incoming = archivist.store.registry.borrow().restore_source(id.0).is_some();
                 }
             }
             if group.progress.as_ref().and_then(Progress::moment).is_none_or(|last| source.has_moved(last)) {
@@ -436,7 +437,7 @@ impl<'a> Uploader<'a> {
             group.is_aged &= piece.kind != Kind::Whole;
             (group.retry_at, group.trouble) = (None, None);
             if let Some(position) = position {
-                if let Some(keyspace) = archivist.engine.keyspace(leadership.group) {
+                if let Some(keyspace) = archivist.store.engine.keyspace(leadership.group) {
                     keyspace.set_backed_up(piece.revision, position.may_be_incoming);
                 }
                 progress.last = Some(position);
@@ -460,7 +461,7 @@ impl<'a> Uploader<'a> {
     fn report(&mut self) {
         let catalogued = *self.catalogued.lock().unwrap_or_else(PoisonError::into_inner);
         let (registry, knows_dormant) =
-            (Arc::clone(&self.archivist.registry.borrow()), self.maintenance.behind().is_none());
+            (self.archivist.store.registry(), self.maintenance.behind().is_none());
         self.work.details(self.coverage.report(&registry, catalogued, knows_dormant));
         let pending = || self.pending.iter().filter_map(|id| self.groups.get(id));
         let behind = pending().filter_map(|group| group.behind).chain(self.maintenance.behind()).min();

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use pontoon_node::Node;
 use pontoon_node::meta::{
     META_GROUP, MetaCommand, MetaReply, Registry, StoreRecord, StoreState, UseJoinToken, meta_command,
 };
@@ -22,10 +21,11 @@ use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use pontoon_transport::internal::check_release;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::founding::AwaitedPeers;
+use crate::handle::StoreHandle;
 use crate::membership::driver::observed;
 use crate::net::address::{HostPort, check_store_name};
 use crate::operator_token::OperatorToken;
@@ -87,74 +87,44 @@ pub trait UnannouncedJoins: fmt::Debug + Send + Sync + 'static {
 /// The gRPC service that admits new stores.
 #[derive(Debug)]
 pub struct MembershipService {
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
-    cluster: u64,
+    store: StoreHandle,
     asking: Semaphore,
-    peer_tls: Option<ServerTls>,
-    client_tls: Option<ServerTls>,
-    audit: Option<Arc<dyn JoinAudit>>,
-    /// `None` lets every store join a cluster that has no admin.
-    unannounced: Option<Arc<dyn UnannouncedJoins>>,
+    rules: JoinRules,
     downtime: Downtime,
     awaited: AwaitedPeers,
 }
 
-impl MembershipService {
-    /// Creates the gRPC service that admits new stores to the cluster with the id `cluster`.
-    pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, cluster: u64) -> Self {
-        let asking = Semaphore::new(REQUESTS_IN_FLIGHT_MAX);
-        Self {
-            node,
-            registry,
-            cluster,
-            asking,
-            peer_tls: None,
-            client_tls: None,
-            audit: None,
-            unannounced: None,
-            downtime: Downtime::new(None),
-            awaited: AwaitedPeers::default(),
-        }
-    }
-
-    /// Accepts a certificate of the peer listener's CA as a joining store's credential, unless the client
-    /// listeners trust that CA too.
-    #[must_use]
-    pub fn with_tls(self, peer_tls: Option<ServerTls>, client_tls: Option<ServerTls>) -> Self {
-        Self { peer_tls, client_tls, ..self }
-    }
-
-    /// Records joins in an audit log.
-    #[must_use]
-    pub fn audited_by(self, audit: Arc<dyn JoinAudit>) -> Self {
-        Self { audit: Some(audit), ..self }
-    }
-
+/// The checks and the audit log of joins.
+#[derive(Debug)]
+pub struct JoinRules {
+    /// A certificate of the peer listener's CA is a joining store's credential, unless the client listeners trust that CA too.
+    pub peer_tls: Option<ServerTls>,
+    /// The TLS configuration of the client listeners.
+    pub client_tls: Option<ServerTls>,
+    /// The audit log.
+    pub audit: Arc<dyn JoinAudit>,
     /// Restricts the joins without a credential while the cluster has no admin.
-    #[must_use]
-    pub fn without_admin(self, rules: Arc<dyn UnannouncedJoins>) -> Self {
-        Self { unannounced: Some(rules), ..self }
-    }
+    pub unannounced: Arc<dyn UnannouncedJoins>,
+}
 
-    /// Lets a store with an empty data directory replace the member of the same name and address, once
-    /// `downtime` shows that this member has been down for long enough.
-    #[must_use]
-    pub fn replacing(self, downtime: Downtime) -> Self {
-        Self { downtime, ..self }
-    }
-
-    /// Reports the addresses of the stores that ask to join to `awaited`.
-    pub(crate) fn reporting_to(self, awaited: AwaitedPeers) -> Self {
-        Self { awaited, ..self }
+impl MembershipService {
+    /// A store with an empty data directory may replace the member of the same name and address, once `downtime` shows that this
+    /// member has been down for long enough. `awaited` gets the addresses of the stores that ask to join.
+    pub(crate) fn new(
+        store: StoreHandle,
+        rules: JoinRules,
+        downtime: Downtime,
+        awaited: AwaitedPeers,
+    ) -> Self {
+        Self { store, rules, asking: Semaphore::new(REQUESTS_IN_FLIGHT_MAX), downtime, awaited }
     }
 
     fn has_peer_certificate(&self, connection: Option<&ConnectionInfo>) -> bool {
         let is_for_peers_only = |peers: &ServerTls| {
-            !self.client_tls.as_ref().is_some_and(|clients| peers.shares_authority_with(clients))
+            !self.rules.client_tls.as_ref().is_some_and(|clients| peers.shares_authority_with(clients))
         };
         connection.is_some_and(|connection| connection.certificate.is_some())
-            && self.peer_tls.as_ref().is_some_and(is_for_peers_only)
+            && self.rules.peer_tls.as_ref().is_some_and(is_for_peers_only)
     }
 
     async fn decide(
@@ -165,15 +135,16 @@ impl MembershipService {
         features: u64,
     ) -> JoinReply {
         let request = &attempt.request;
-        let has_admin = || self.registry.borrow().operators.ask_for_login();
+        let has_admin = || self.store.registry.borrow().operators.ask_for_login();
         let has_peer_certificate = self.has_peer_certificate(connection.as_ref());
-        let rules = self.unannounced.as_ref().filter(|rules| !rules.is_listed(&request.peer_address));
+        let rules = Some(&self.rules.unannounced).filter(|rules| !rules.is_listed(&request.peer_address));
         let is_trusted =
             AtomicBool::new(rules.zip(connection.as_ref()).is_none_or(|(rules, it)| rules.trusts(it)));
-        let is_expected = || has_peer_certificate || is_announced_or_known(&self.registry.borrow(), request);
+        let is_expected =
+            || has_peer_certificate || is_announced_or_known(&self.store.registry.borrow(), request);
         let needs_no_token = || is_expected() || is_trusted.load(Ordering::Relaxed) && !has_admin();
         let admits = |token: &OperatorToken| {
-            self.registry.borrow().credentials.admits_store(
+            self.store.registry.borrow().credentials.admits_store(
                 token.id(),
                 &token.sha256(),
                 request.lineage,
@@ -199,9 +170,7 @@ impl MembershipService {
                  (`pontoon store token`), or give it a peer certificate of a CA that is not also the clients' CA",
                 request.peer_address
             );
-            if let Some(audit) = &self.audit {
-                audit.refused(attempt.clone(), &reason);
-            }
+            self.rules.audit.refused(attempt.clone(), &reason);
             answer(JoinOutcome::Retry, reason)
         };
         if let Err(reason) = self.check(request) {
@@ -217,7 +186,7 @@ impl MembershipService {
         // Catch up first. The local registry may not show yet that the cluster has an admin (so that joins
         // need a credential), or that an operator has withdrawn the announcement of this store's address.
         if !matches!(
-            tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(META_GROUP)).await,
+            tokio::time::timeout(BARRIER_TIMEOUT, self.store.node.read_barrier(META_GROUP)).await,
             Ok(Ok(_))
         ) {
             return answer(
@@ -235,7 +204,7 @@ impl MembershipService {
             return unauthorized();
         }
         // The peers would refuse this store's handshakes, so it must not become a member.
-        let version = self.registry.borrow().version();
+        let version = self.store.registry.borrow().version();
         if let Err(reason) = check_release(&request.name, features, version as u32) {
             return answer(JoinOutcome::Refused, reason);
         }
@@ -261,8 +230,9 @@ impl MembershipService {
             lineage: request.lineage,
             ..StoreRecord::default()
         };
-        let mut copy = Registry::clone(&self.registry.borrow());
-        let replaced = self.downtime.replaced_by(&joiner, &copy, &observed(&self.node).alive, Instant::now());
+        let mut copy = Registry::clone(&self.store.registry.borrow());
+        let replaced =
+            self.downtime.replaced_by(&joiner, &copy, &observed(&self.store.node).alive, Instant::now());
         let kick = replaced
             .map(|store| meta_command::Change::RemoveStore(meta_command::RemoveStore { store, kick: true }));
         let change = meta_command::Change::AddStore(joiner);
@@ -275,7 +245,7 @@ impl MembershipService {
         if !dry_run.is_done() {
             return Ok(dry_run);
         }
-        let node = self.node.clone();
+        let node = self.store.node.clone();
         let change = Box::pin(async move {
             let decided = async {
                 if let Some(used) = used {
@@ -301,10 +271,7 @@ impl MembershipService {
                 Err(_) => Err(Status::unavailable("the registry did not answer in time")),
             }
         });
-        match &self.audit {
-            Some(audit) => Arc::clone(audit).run(attempt.clone(), change).await,
-            None => change.await,
-        }
+        Arc::clone(&self.rules.audit).run(attempt.clone(), change).await
     }
 
     fn check(&self, request: &JoinRequest) -> Result<(), String> {
@@ -314,10 +281,10 @@ impl MembershipService {
                 "protocol version {theirs} is not {PROTOCOL_VERSION}; join with a build of this version"
             ));
         }
-        if request.cluster != 0 && request.cluster != self.cluster {
+        if request.cluster != 0 && request.cluster != self.store.header.cluster {
             return Err(format!(
                 "this is cluster {:016x}, not {:016x}; check --join and the expected cluster id",
-                self.cluster, request.cluster
+                self.store.header.cluster, request.cluster
             ));
         }
         if request.store == 0 || request.lineage == 0 {
@@ -335,21 +302,21 @@ impl MembershipService {
     }
 
     fn reply(&self) -> JoinReply {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         JoinReply {
-            cluster: self.cluster,
+            cluster: self.store.header.cluster,
             stores: registry.stores.values().map(known).collect(),
             ..JoinReply::default()
         }
     }
 
     fn admitted_reply(&self, reply: &MetaReply) -> JoinReply {
-        let registry = self.registry.borrow();
+        let registry = self.store.registry.borrow();
         JoinReply {
             outcome: JoinOutcome::Accepted.into(),
             store: reply.store,
             replica_number: reply.number,
-            cluster: self.cluster,
+            cluster: self.store.header.cluster,
             stores: registry.stores.values().filter(|s| s.store != reply.store).map(known).collect(),
             founders: registry.founders.iter().map(known).collect(),
             election_timer_ms: registry.election_timer_ms,

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{Engine, STATE_HASH_VERSION};
-use pontoon_node::{Need, Node};
+use pontoon_kv::STATE_HASH_VERSION;
+use pontoon_node::Need;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::peer::v1::replicas_server::Replicas;
 use pontoon_proto::peer::v1::{
@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::{HashMiss, hashed, own_hash};
+use crate::handle::StoreHandle;
 use crate::net::rpc::check_cluster;
 use crate::replicas::repair::intact_here;
 
@@ -26,16 +27,14 @@ const HASH_REQUESTS_MAX: usize = 16;
 /// The `Replicas` gRPC service of the peer listener.
 #[derive(Debug)]
 pub struct ReplicasService {
-    node: Node,
-    engine: Engine,
-    cluster: u64,
+    store: StoreHandle,
     hashing: Arc<Semaphore>,
 }
 
 impl ReplicasService {
-    /// Creates the service. It rejects requests from clusters other than `cluster`.
-    pub fn new(node: Node, engine: Engine, cluster: u64) -> Self {
-        Self { node, engine, cluster, hashing: Arc::new(Semaphore::new(HASH_REQUESTS_MAX)) }
+    /// Creates the service. It rejects requests from other clusters.
+    pub fn new(store: StoreHandle) -> Self {
+        Self { store, hashing: Arc::new(Semaphore::new(HASH_REQUESTS_MAX)) }
     }
 }
 
@@ -46,16 +45,17 @@ impl Replicas for ReplicasService {
         request: Request<StateHashRequest>,
     ) -> Result<Response<StateHashReply>, Status> {
         let StateHashRequest { cluster, group, index, hash_version } = request.into_inner();
-        check_cluster(self.cluster, cluster)?;
+        check_cluster(self.store.header.cluster, cluster)?;
         let _place = self
             .hashing
             .try_acquire()
             .map_err(|_| Status::resource_exhausted("too many hash requests are in flight"))?;
         let (group, index) = (GroupId(group), LogIndex(index));
-        let hash = match self.engine.keyspace(group) {
+        let hash = match self.store.engine.keyspace(group) {
             _ if hash_version != STATE_HASH_VERSION => Ok(None),
             Some(keyspace) => own_hash(&keyspace, index).await,
             None => self
+                .store
                 .engine
                 .dormant_hash(group, index)
                 .await
@@ -77,8 +77,8 @@ impl Replicas for ReplicasService {
         request: Request<IntactStatesRequest>,
     ) -> Result<Response<IntactStatesReply>, Status> {
         let request = request.into_inner();
-        check_cluster(self.cluster, request.cluster)?;
-        let (node, engine) = (self.node.clone(), self.engine.clone());
+        check_cluster(self.store.header.cluster, request.cluster)?;
+        let (node, engine) = (self.store.node.clone(), self.store.engine.clone());
         let groups = spawn_blocking(move || intact_here(&node, &engine, &request)).await;
         Ok(Response::new(IntactStatesReply {
             groups: groups.map_err(|_| Status::unavailable("the store is stopping"))?,
@@ -87,11 +87,11 @@ impl Replicas for ReplicasService {
 
     async fn versions(&self, request: Request<VersionsRequest>) -> Result<Response<VersionsReply>, Status> {
         let request = request.into_inner();
-        check_cluster(self.cluster, request.cluster)?;
-        if self.node.lost_states().contains(&GroupId(request.group)) {
+        check_cluster(self.store.header.cluster, request.cluster)?;
+        if self.store.node.lost_states().contains(&GroupId(request.group)) {
             return Err(Status::unavailable("the replica is waiting for a new state"));
         }
-        let damage = self.engine.damage();
+        let damage = self.store.engine.damage();
         let read = spawn_blocking(move || damage.read_versions(&request)).await;
         let read = read.map_err(|_| Status::unavailable("the store is stopping"))?;
         read.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
@@ -99,9 +99,9 @@ impl Replicas for ReplicasService {
 
     async fn replace(&self, request: Request<ReplaceRequest>) -> Result<Response<ReplaceReply>, Status> {
         let ReplaceRequest { cluster, group, replica_number, index } = request.into_inner();
-        check_cluster(self.cluster, cluster)?;
+        check_cluster(self.store.header.cluster, cluster)?;
         let group = GroupId(group);
-        let here = self.node.log().replica(group).map(|replica| replica.number);
+        let here = self.store.node.log().replica(group).map(|replica| replica.number);
         if here != Some(replica_number) {
             return Err(Status::not_found(format!(
                 "replica {replica_number} of group {group} is not on this store"
@@ -109,12 +109,12 @@ impl Replicas for ReplicasService {
         }
         let reason = format!("it differs from the majority's state after entry {index}");
         tracing::error!(%group, index, "the state of a local replica has diverged: {reason}");
-        if self.node.wake(group, Need::Now) {
+        if self.store.node.wake(group, Need::Now) {
             // The replica was dormant and is only now being opened. The leader asks again to replace its
             // state after the next comparison of the group's replicas.
             return Err(Status::unavailable("the replica is being opened"));
         }
-        self.node
+        self.store.node
             .try_replace_state(group, reason)
             .await
             .map_err(|error| Status::failed_precondition(error.to_string()))?;

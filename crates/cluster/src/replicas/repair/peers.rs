@@ -60,8 +60,8 @@ impl Repairer {
     }
 
     fn reached(&self) -> BTreeSet<u64> {
-        let mut others = alive_stores(&self.node);
-        others.remove(&self.node.store().0);
+        let mut others = alive_stores(&self.store.node);
+        others.remove(&self.store.node.store().0);
         others
     }
 
@@ -74,9 +74,9 @@ impl Repairer {
 
     /// Fetches each part of the lost versions from the first of `peers` that has it.
     pub(super) async fn fetch(&self, lost: &mut LostVersions, mut peers: Vec<StoreId>) {
-        'requests: while let Some(request) = lost.request(self.cluster) {
+        'requests: while let Some(request) = lost.request(self.store.header.cluster) {
             for store in peers.clone() {
-                let client = ReplicasClient::new(self.node.transport().channel(store));
+                let client = ReplicasClient::new(self.store.node.transport().channel(store));
                 let mut client = client.max_decoding_message_size(VERSIONS_BYTES_MAX);
                 let Ok(Ok(reply)) = tokio::time::timeout(VERSIONS_TIMEOUT, client.versions(request)).await
                 else {
@@ -92,13 +92,13 @@ impl Repairer {
     }
 
     async fn ask(&self, store: StoreId, groups: &[GroupId]) -> Vec<GroupId> {
-        let channel = self.node.transport().channel(store);
+        let channel = self.store.node.transport().channel(store);
         let (mut client, mut intact) = (ReplicasClient::new(channel), Vec::new());
         for groups in groups.chunks(GROUPS_PER_REQUEST_MAX) {
             let compacted =
-                |group: &GroupId| self.node.log().group(*group).map_or(0, |log| log.snapshot.index.0);
+                |group: &GroupId| self.store.node.log().group(*group).map_or(0, |log| log.snapshot.index.0);
             let request = IntactStatesRequest {
-                cluster: self.cluster,
+                cluster: self.store.header.cluster,
                 groups: groups.iter().map(|group| group.0).collect(),
                 compacted_indexes: groups.iter().map(compacted).collect(),
             };

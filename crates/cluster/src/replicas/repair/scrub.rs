@@ -28,8 +28,8 @@ const INTERVAL_DIVISOR: f64 = 4.0;
 impl Repairer {
     pub(super) async fn scrub(&self) {
         let Some(interval) = self.scrub_interval else { return };
-        let (damage, mut found) = (self.engine.damage(), 0);
-        if let Some(pass) = self.node.log().note(LAST_PASS_NOTE).and_then(|note| decode(&note)) {
+        let (damage, mut found) = (self.store.engine.damage(), 0);
+        if let Some(pass) = self.store.node.log().note(LAST_PASS_NOTE).and_then(|note| decode(&note)) {
             damage.note_scrub(pass);
         }
         loop {
@@ -56,21 +56,21 @@ impl Repairer {
     }
 
     async fn record(&self, pass: ScrubPass) {
-        let (log, note) = (self.node.log().clone(), encode(pass));
+        let (log, note) = (self.store.node.log().clone(), encode(pass));
         if let Ok(Err(error)) = spawn_blocking(move || log.put_note(LAST_PASS_NOTE, &note)).await {
             tracing::warn!(%error, "cannot record the scrub's pass; the next start repeats it");
         }
     }
 
     fn damage_found(&self) -> u64 {
-        self.engine.damage().found() + self.node.log_damage_found()
+        self.store.engine.damage().found() + self.store.node.log_damage_found()
     }
 
     /// Reads all live data once, and returns its size. `found` is the count of damage at the end of the previous pass.
     async fn pass(&self, interval: Duration, found: u64) -> anyhow::Result<u64> {
         let (mut cursor, mut total, start) = (ScrubCursor::default(), 0, Instant::now());
         let pause = |began: Instant, total: u64| {
-            let progress = total as f64 / (self.engine.disk_usage().live_bytes + LOG_BYTES) as f64;
+            let progress = total as f64 / (self.store.engine.disk_usage().live_bytes + LOG_BYTES) as f64;
             let is_behind = progress < start.elapsed().div_duration_f64(interval) * INTERVAL_DIVISOR;
             // A disk that has damaged one page has often damaged more.
             let priority = if is_behind || self.damage_found() > found {
@@ -79,11 +79,11 @@ impl Repairer {
                 Priority::Scrub
             };
             tokio::time::sleep(
-                self.node.log().background().charge(priority, began.elapsed().max(STEP_COST_MIN)),
+                self.store.node.log().background().charge(priority, began.elapsed().max(STEP_COST_MIN)),
             )
         };
         loop {
-            let (damage, began) = (self.engine.damage(), Instant::now());
+            let (damage, began) = (self.store.engine.damage(), Instant::now());
             let step =
                 spawn_blocking(move || damage.scrub(&mut cursor, STEP_BYTES).map(|bytes| (cursor, bytes)));
             let (next, Some(bytes)) = step.await?? else { break };
@@ -92,7 +92,7 @@ impl Repairer {
         }
         let mut cursor = LogScrub::default();
         loop {
-            let (node, began) = (self.node.clone(), Instant::now());
+            let (node, began) = (self.store.node.clone(), Instant::now());
             let step =
                 spawn_blocking(move || node.scrub_log(&mut cursor, STEP_BYTES).map(|bytes| (cursor, bytes)));
             let Some((next, bytes)) = step.await? else { return Ok(total) };

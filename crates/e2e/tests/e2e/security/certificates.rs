@@ -232,9 +232,9 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
         other.assert_refused(&leaked, name).await;
     }
     other.admin.run(&["keyspace", "clone", "tenant", "staging"]);
-    other.admin.run(&["keyspace", "restore", "from-file", "--from", text(&file)]);
+    other.admin.run(&["keyspace", "restore", "copied", "--from", text(&backup), "--saved-name=tenant"]);
     other.admin.run(&["restore", text(&backup), "--keyspace=tenant", "--as=renamed"]);
-    for copy in ["staging", "from-file", "renamed"] {
+    for copy in ["staging", "copied", "renamed"] {
         assert_eq!(other.listed(copy), ["client leaked revoked"], "{copy}");
         put(&other.channel(0, &files(&kept)), copy)
             .await
@@ -243,7 +243,7 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
 
     // Restoring a backup from before a certificate's revocation does not undo the revocation.
     scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", &late_id]);
-    scene.admin.run(&["keyspace", "restore", "earlier", "--from", text(&file), "--with-credentials"]);
+    scene.admin.run(&["keyspace", "restore", "earlier", "--from", text(&backup), "--saved-name=tenant", "--with-credentials"]);
     assert!(scene.listed("earlier").contains(&"client late revoked".to_owned()));
     scene.assert_refused(&files(&late), "earlier").await;
 }

@@ -37,7 +37,7 @@ impl AuditLog {
     }
 
     async fn try_first_admin(&self, name: &str, default: &DefaultKeyspace) -> anyhow::Result<()> {
-        let (node, registry) = (&self.log.node, &self.log.registry);
+        let (node, registry) = (&self.log.store.node, &self.log.store.registry);
         // Check the local registry first, so that a restart does not need a quorum.
         if !lacks_first_admin(&registry.borrow(), name) {
             return Ok(());

@@ -135,7 +135,7 @@ impl Timeline {
     /// Returns whether events are replicated. That needs an audit log, which commands of release 0.4 no longer read.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
-        let registry = self.0.registry.borrow();
+        let registry = self.0.store.registry.borrow();
         registry.version() >= ClusterVersion::V0_5
             && registry.group_named(AUDIT_NAME).is_some_and(|it| registry.is_closed(it.id()))
     }
@@ -189,7 +189,7 @@ impl Timeline {
         if dropped > 0 {
             self.record(Event::new(
                 EventKind::Dropped,
-                format!("{} dropped {dropped} events that it could not store", self.0.store),
+                format!("{} dropped {dropped} events that it could not store", self.0.store.header.name),
             ));
         }
         let events: Vec<_> = self.0.outbox.waiting().events.iter().take(CONCURRENT_PUTS).cloned().collect();
@@ -204,7 +204,7 @@ impl Timeline {
 
     /// Empties or saves the outbox whenever it has changed, for ever.
     pub(super) async fn run(self) {
-        let (outbox, log) = (&self.0.outbox, self.0.node.log());
+        let (outbox, log) = (&self.0.outbox, self.0.store.node.log());
         loop {
             self.replicate().await;
             let note = outbox.note();
@@ -230,7 +230,7 @@ impl Log {
             waiting.events.remove(oldest.unwrap_or(0));
             waiting.dropped += 1;
         }
-        waiting.events.push_back(Event { recorded_by: self.store.to_string(), ..event });
+        waiting.events.push_back(Event { recorded_by: self.store.header.name.clone(), ..event });
         self.outbox.changed.notify_one();
     }
 }

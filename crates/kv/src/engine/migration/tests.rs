@@ -155,8 +155,8 @@ fn a_migration_checks_the_free_space_before_it_writes() {
 #[test]
 fn no_converted_error_prints_the_name_of_a_library() {
     use std::error::Error;
-    let full = || fjall::LsmError::Io(std::io::ErrorKind::StorageFull.into());
-    let (storage, convert) = (fjall::Error::Storage, super::converted);
+    let full = || fjall::LsmError::Io(ErrorKind::StorageFull.into());
+    let (storage, convert) = (fjall::Error::Storage, converted);
     for error in [
         fjall::Error::Locked,
         fjall::Error::Unrecoverable,
@@ -170,5 +170,5 @@ fn no_converted_error_prints_the_name_of_a_library() {
             assert!(!text.contains("Fjall") && !text.contains("LsmTree"), "{text}");
         }
     }
-    assert!(convert(storage(full())).source().is_some_and(|source| source.is::<std::io::Error>()));
+    assert!(convert(storage(full())).source().is_some_and(|source| source.is::<io::Error>()));
 }

@@ -82,7 +82,7 @@ impl Uploader<'_> {
 
     /// Removes the keys of permanently deleted groups from memory.
     pub(super) fn forget_deleted_keys(&mut self) {
-        let registry = self.archivist.registry.borrow();
+        let registry = self.archivist.store.registry.borrow();
         self.keys.by_group.retain(|id, _| registry.groups.contains_key(&id.0));
         self.bucket
             .retain_data_keys(|owner| owner == DIRECTORY_OWNER || registry.groups.contains_key(&owner));

@@ -121,7 +121,7 @@ impl Uploader<'_> {
     pub(super) fn maintain(&mut self) {
         let (now, window_ms, state) = (Instant::now(), self.archivist.window_ms(), &mut self.maintenance);
         for group in state.groups_to_wake.drain(state.groups_to_wake.len().saturating_sub(WOKEN_PER_TICK)..) {
-            self.archivist.node.wake(group, Need::Soon);
+            self.archivist.store.node.wake(group, Need::Soon);
         }
         let bucket_view = state.bucket_view.as_ref().map(|(bucket_view, _)| Arc::clone(bucket_view));
         state.unverified_since.take_if(|_| bucket_view.is_some() && state.groups_to_wake.is_empty());
@@ -245,7 +245,7 @@ impl Uploader<'_> {
     /// for a full copy. A dormant group has no leader to upload it.
     fn queue_work(&mut self, bucket_view: &BucketView) {
         bucket_view.unindexed.keys().for_each(|segment| self.segments.add_unindexed(*segment));
-        let mut groups_to_wake = self.archivist.node.dormant_groups(GroupId(0), usize::MAX);
+        let mut groups_to_wake = self.archivist.store.node.dormant_groups(GroupId(0), usize::MAX);
         groups_to_wake.retain(|(group, applied)| {
             bucket_view.groups.get(&group.0).is_none_or(|tail| {
                 tail.tip().is_none_or(|tip| tip.at.index != applied.0)
@@ -258,7 +258,7 @@ impl Uploader<'_> {
     /// Starts pruning expired backup data from the bucket, if this store leads the registry's Raft group.
     fn start_pruning(&mut self, bucket_view: Arc<BucketView>) {
         let Some(registry) =
-            self.archivist.node.leads(META_GROUP).then(|| Arc::clone(&self.archivist.registry.borrow()))
+            self.archivist.store.node.leads(META_GROUP).then(|| self.archivist.store.registry())
         else {
             return self.finish_maintenance(Done::Pruned);
         };

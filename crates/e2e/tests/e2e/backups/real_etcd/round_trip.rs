@@ -104,7 +104,7 @@ impl Run {
     async fn inject(&mut self, fault: Fault) -> (Option<usize>, Server) {
         eprintln!("{fault:?}");
         // Mostly hit the first etcd member, because the command prefers to use that one.
-        let (count, victim) = (self.members.len(), self.random.below(5).saturating_sub(2));
+        let (count, victim) = (self.members.len(), self.random.below(5_usize).saturating_sub(2));
         let is_hit = count > 1 && [Fault::KillMember, Fault::HangMember].contains(&fault);
         match fault {
             Fault::KillCommand | Fault::CompactUnseen => self.kill_command(),

@@ -1,80 +1,41 @@
 //! `pontoon.v1.Console`: a store's reports to the consoles of all stores.
 
+mod process;
+mod ring;
+
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use pontoon_gateway::health::resident_bytes;
 use pontoon_gateway::recent::millis;
 use pontoon_gateway::{Caller, Effect, RequestTimes};
-use pontoon_kv::{Engine, Keyspace, Limits};
+use pontoon_kv::Keyspace;
 use pontoon_measure::works::State;
-use pontoon_node::Node;
-use pontoon_node::meta::Registry;
-use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_proto::v1::{self as api, KeyspaceCondition};
 use pontoon_raft_core::types::GroupId;
-use tokio::sync::watch;
 use tonic::{Extensions, Request, Response, Status};
 
-use crate::process::Usage;
-use crate::ring::{INTERVAL, Point, Ring};
+use self::process::Usage;
+pub use self::ring::Ring;
+use self::ring::{INTERVAL, Point};
+use crate::AdminService;
 
-/// The gRPC service through which one store reports its metrics and keyspaces to the consoles.
-#[derive(Clone, Debug)]
-pub struct ReportService {
-    node: Node,
-    engine: Engine,
-    registry: watch::Receiver<Arc<Registry>>,
-    ring: Arc<Ring>,
-    limits: Limits,
-}
-
-impl ReportService {
-    /// Creates the reporting service of a store. `limits` are the defaults for keyspaces without their own.
-    #[must_use]
-    pub fn new(node: Node, engine: Engine, registry: watch::Receiver<Arc<Registry>>, limits: Limits) -> Self {
-        Self { node, engine, registry, ring: Arc::default(), limits }
-    }
-
-    /// Returns the task that samples the store every [`INTERVAL`]. It never ends.
-    #[must_use]
-    pub fn watch(&self, requests: RequestTimes, log_dir: PathBuf) -> BoxFuture<'static, ()> {
-        take_points(self.clone(), requests, log_dir).boxed()
-    }
-
+impl AdminService {
     /// A keyspace's health, such as leaderless; `None` if another store leads the keyspace and so reports it.
     fn condition(&self, keyspace: &Keyspace) -> Option<KeyspaceCondition> {
-        let group = keyspace.group();
-        let (_, leader) = self.node.leadership(group)?;
-        if leader.is_none() {
+        let (node, group) = (&self.store.node, keyspace.group());
+        let Some(leader) = node.leadership(group)?.1 else {
             // A new keyspace, or one that just lost its leader, is not reported as leaderless yet.
-            return self.node.lacks_leader(group).then_some(KeyspaceCondition::Leaderless);
-        }
-        if leader != Some(self.node.store()) {
-            return None;
-        }
-        Some(if keyspace.unfinished_restore().is_some() {
-            KeyspaceCondition::Restoring
-        } else if self.node.stopped_replicas().borrow().contains(&group) {
-            KeyspaceCondition::Failed
-        } else if keyspace.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) {
-            KeyspaceCondition::Corrupt
-        } else if keyspace.is_out_of_space() {
-            KeyspaceCondition::Full
-        } else {
-            KeyspaceCondition::Serves
-        })
+            return node.lacks_leader(group).then_some(KeyspaceCondition::Leaderless);
+        };
+        (leader == node.store()).then(|| self.keyspace_state(keyspace).condition())
     }
 
     /// Returns the condition, size and quota of the keyspaces that are dormant (on disk but not loaded) on
     /// this store.
-    fn dormant(&self) -> BTreeMap<GroupId, (KeyspaceCondition, u64, u64)> {
-        let registry = Arc::clone(&self.registry.borrow());
-        let leaderless = pontoon_cluster::dormant::without_quorum(&self.node, &registry);
+    fn dormant_figures(&self) -> BTreeMap<GroupId, (KeyspaceCondition, u64, u64)> {
+        let registry = self.store.registry();
+        let leaderless = pontoon_cluster::dormant::without_quorum(&self.store.node, &registry);
         let figures = |(group, size)| {
             let own = registry.group(group)?.limits.and_then(|limits| limits.storage_bytes);
             let condition = match leaderless.binary_search(&group) {
@@ -83,18 +44,18 @@ impl ReportService {
             };
             Some((group, (condition, size, own.or(self.limits.quota_bytes).unwrap_or(0))))
         };
-        self.engine.dormant_sizes().into_iter().filter_map(figures).collect()
+        self.store.engine.dormant_sizes().into_iter().filter_map(figures).collect()
     }
 
     /// Whether the caller may see a keyspace.
     fn shows(&self, caller: &Extensions, group: GroupId) -> bool {
         !Caller::is_owner(caller)
-            || self.registry.borrow().group(group).is_some_and(|group| Caller::sees(caller, group))
+            || self.store.registry.borrow().group(group).is_some_and(|group| Caller::sees(caller, group))
     }
 
     /// Converts the progress report of a CLI command, resolving the keyspace's name to its id.
-    fn state(&self, caller: &Extensions, work: api::Work) -> Result<State, Status> {
-        let registry = Arc::clone(&self.registry.borrow());
+    fn work_state(&self, caller: &Extensions, work: api::Work) -> Result<State, Status> {
+        let registry = self.store.registry();
         let named = registry.group_named(&work.keyspace).filter(|group| Caller::sees(caller, group));
         let group = match (named, work.keyspace.as_str()) {
             (Some(group), _) => group.group,
@@ -114,7 +75,9 @@ impl ReportService {
     }
 }
 
-async fn take_points(own: ReportService, requests: RequestTimes, log_dir: PathBuf) {
+/// Samples the store every [`INTERVAL`], for ever.
+pub(crate) async fn take_points(admin: &AdminService, requests: &RequestTimes) {
+    let log_dir = admin.data_dir.join("log");
     let now = || (Instant::now(), requests.of(Effect::Write), requests.of(Effect::Read), Usage::read());
     let mut before = now();
     loop {
@@ -129,37 +92,41 @@ async fn take_points(own: ReportService, requests: RequestTimes, log_dir: PathBu
             read_p99: reads.quantile(0.99),
             resident_bytes: resident_bytes(),
             disk_free_bytes: rustix::fs::statvfs(&log_dir).map_or(0, |disk| disk.f_bavail * disk.f_frsize),
-            leaders: own.node.groups_led() as u64,
+            leaders: admin.store.node.groups_led() as u64,
         };
-        own.ring.push_with(point, after.3.rates_since(&before.3, passed));
+        admin.trends.push(point, after.3.rates_since(&before.3, passed));
         before = after;
     }
 }
 
 #[tonic::async_trait]
-impl api::console_server::Console for ReportService {
+impl api::console_server::Console for AdminService {
     async fn trends(
         &self,
         request: Request<api::TrendsRequest>,
     ) -> Result<Response<api::TrendsResponse>, Status> {
-        Ok(Response::new(self.ring.trends(request.get_ref().points_max)))
+        Ok(Response::new(self.trends.trends(request.get_ref().points_max)))
     }
 
     async fn figures(
         &self,
         request: Request<api::FiguresRequest>,
     ) -> Result<Response<api::FiguresResponse>, Status> {
-        let open = self.engine.keyspaces().into_iter().filter_map(|keyspace| {
+        let open = self.store.engine.keyspaces().into_iter().filter_map(|keyspace| {
             let condition = self.condition(&keyspace)?;
             Some((keyspace.group(), (condition, keyspace.size_bytes(), keyspace.quota_bytes(&self.limits))))
         });
-        let mut rows = self.dormant();
+        let mut rows = self.dormant_figures();
         rows.extend(open);
         rows.retain(|group, _| self.shows(request.extensions(), *group));
         let mut figures = api::FiguresResponse::default();
         for (group, (condition, size, quota)) in rows {
-            let commit =
-                self.node.progress(group).map(|(commit, _)| commit).or_else(|| self.node.dormant_at(group));
+            let commit = self
+                .store
+                .node
+                .progress(group)
+                .map(|(commit, _)| commit)
+                .or_else(|| self.store.node.dormant_at(group));
             figures.ids.push(group.0);
             figures.size_bytes.push(size);
             figures.quota_bytes.push(quota);
@@ -173,8 +140,8 @@ impl api::console_server::Console for ReportService {
         &self,
         request: Request<api::OngoingRequest>,
     ) -> Result<Response<api::OngoingResponse>, Status> {
-        let registry = Arc::clone(&self.registry.borrow());
-        let mut works = self.engine.works().list();
+        let registry = self.store.registry();
+        let mut works = self.store.works().list();
         works.retain(|(state, _)| self.shows(request.extensions(), GroupId(state.group)));
         let work = |(state, since): (State, Duration)| api::Work {
             kind: state.kind,
@@ -201,8 +168,8 @@ impl api::console_server::Console for ReportService {
         request: Request<api::ReportRequest>,
     ) -> Result<Response<api::ReportResponse>, Status> {
         let (_, caller, api::ReportRequest { id, work }) = request.into_parts();
-        let state = work.map(|work| self.state(&caller, work)).transpose()?;
-        self.engine.works().report(id, state);
+        let state = work.map(|work| self.work_state(&caller, work)).transpose()?;
+        self.store.works().report(id, state);
         Ok(Response::new(api::ReportResponse {}))
     }
 }

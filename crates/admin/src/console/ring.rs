@@ -6,30 +6,30 @@ use std::time::Duration;
 
 use pontoon_proto::v1::TrendsResponse;
 
-use crate::process::Usage;
+use super::process::Usage;
 
 /// The sampling interval.
-pub const INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 /// One hour of samples.
 const POINTS: usize = 360;
 
 /// A store's metrics over one sampling interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Point {
+pub(super) struct Point {
     /// Client writes per second.
-    pub writes_per_second: f32,
+    pub(super) writes_per_second: f32,
     /// Client reads per second.
-    pub reads_per_second: f32,
+    pub(super) reads_per_second: f32,
     /// The p99 latency of writes; zero if there were none.
-    pub write_p99: Duration,
+    pub(super) write_p99: Duration,
     /// The p99 latency of reads; zero if there were none.
-    pub read_p99: Duration,
+    pub(super) read_p99: Duration,
     /// Resident memory of the process.
-    pub resident_bytes: u64,
+    pub(super) resident_bytes: u64,
     /// Free space on the log's file system.
-    pub disk_free_bytes: u64,
+    pub(super) disk_free_bytes: u64,
     /// The number of Raft groups that the store led when the sample was taken.
-    pub leaders: u64,
+    pub(super) leaders: u64,
 }
 
 /// The samples of the last hour.
@@ -43,13 +43,8 @@ impl Default for Ring {
 }
 
 impl Ring {
-    /// Adds the latest sample and drops the oldest. Call it every [`INTERVAL`].
-    pub fn push(&self, point: Point) {
-        self.push_with(point, Usage::default());
-    }
-
-    /// Like [`Self::push`], with the process's use of resources per second.
-    pub(crate) fn push_with(&self, point: Point, usage: Usage<f32>) {
+    /// Adds the latest sample, with the process's use of resources per second, and drops the oldest. Call it every [`INTERVAL`].
+    pub(super) fn push(&self, point: Point, usage: Usage<f32>) {
         let mut points = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if points.len() == POINTS {
             points.pop_front();
@@ -58,8 +53,7 @@ impl Ring {
     }
 
     /// The latest `points_max` samples; 0 returns all.
-    #[must_use]
-    pub fn trends(&self, points_max: u32) -> TrendsResponse {
+    pub(super) fn trends(&self, points_max: u32) -> TrendsResponse {
         let points = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let wanted = if points_max == 0 { POINTS } else { points_max as usize };
         let samples = points.range(points.len().saturating_sub(wanted)..);
@@ -91,7 +85,7 @@ mod tests {
         let ring = Ring::default();
         let room = ring.0.lock().expect("not poisoned").capacity();
         for leaders in 0..1000 {
-            ring.push(Point { leaders, ..Point::default() });
+            ring.push(Point { leaders, ..Point::default() }, Usage::default());
         }
         let all = ring.trends(0);
         assert_eq!(all.leaders, (640..1000).collect::<Vec<_>>());
@@ -105,7 +99,7 @@ mod tests {
     fn a_store_that_has_just_started_reports_the_samples_so_far() {
         let ring = Ring::default();
         assert!(ring.trends(0).leaders.is_empty() && ring.trends(5).leaders.is_empty());
-        ring.push(Point { write_p99: Duration::from_millis(3), ..Point::default() });
+        ring.push(Point { write_p99: Duration::from_millis(3), ..Point::default() }, Usage::default());
         assert_eq!(ring.trends(5).write_p99_us, [3000]);
     }
 }
