@@ -5,10 +5,13 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod cause;
 mod codec;
 pub mod framing;
 pub mod metadata;
 mod unary;
+
+pub use cause::FailureCause;
 
 /// The admin API, `pontoon.v1` (`proto/pontoon/v1/admin.proto`).
 #[cfg(feature = "admin")]
@@ -32,6 +35,9 @@ pub mod keyspace {
 /// The protocol between stores, `pontoon.peer.v1` (`proto/pontoon/peer/v1/peer.proto`).
 pub mod peer {
     pub mod features;
+
+    /// A disk hangs if its store reports that a sync takes longer than this.
+    pub const HANGING_DISK_WAIT: std::time::Duration = std::time::Duration::from_secs(1);
 
     /// Version 1 of the protocol between stores.
     pub mod v1 {

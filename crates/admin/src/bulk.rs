@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, kept_limits, stored_definition};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{GroupKind, GroupRecord, Retirement, kept_limits, stored_definition};
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::groups::noun;

@@ -1,9 +1,9 @@
 //! Closes new keyspaces once the cluster has an admin, and lists those that are open.
 
-use pontoon_node::meta::internal::Batch;
-use pontoon_node::meta::meta_command::{Change, CloseGroup, LimitGroup, PutOperator};
-use pontoon_node::meta::{DEFAULT_GROUP, GroupKind, MetaReply, OperatorRole, Registry};
 use pontoon_proto::v1::GroupSample;
+use pontoon_registry::internal::Batch;
+use pontoon_registry::meta_command::{Change, CloseGroup, LimitGroup, PutOperator};
+use pontoon_registry::{DEFAULT_GROUP, GroupKind, MetaReply, OperatorRole, Registry};
 use tonic::Status;
 
 use crate::AdminService;

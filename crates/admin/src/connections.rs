@@ -1,7 +1,6 @@
 //! `pontoon.v1.Connections`: sheds a store's client connections.
 
-use pontoon_gateway::Relay;
-use pontoon_gateway::internal::ShedAmount;
+use pontoon_gateway::{Relay, ShedAmount};
 use pontoon_proto::v1::connections_client::ConnectionsClient;
 use pontoon_proto::v1::connections_server::Connections;
 use pontoon_proto::v1::{ShedConnectionsRequest, ShedConnectionsResponse};

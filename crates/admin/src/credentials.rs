@@ -1,12 +1,12 @@
 //! `pontoon.v1.Credentials`: the client certificates and CAs of keyspaces, and join tokens.
 
 use pontoon_gateway::Caller;
-use pontoon_node::meta::meta_command::{AddToken, Change};
-use pontoon_node::meta::{
-    CertificateRecord, ClusterVersion, GroupKind, KEYSPACE_CERTIFICATES_MAX, PutCertificates,
-};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::credentials_server::Credentials;
+use pontoon_registry::meta_command::{AddToken, Change};
+use pontoon_registry::{
+    CertificateRecord, ClusterVersion, GroupKind, KEYSPACE_CERTIFICATES_MAX, PutCertificates,
+};
 use pontoon_tls::Summary;
 use tonic::{Request, Response, Status};
 

@@ -1,14 +1,14 @@
 //! `pontoon.v1.Erasures`: records an erasure in the registry, and assembles its receipt. The stores remove their own files, and
 //! the registry's leader destroys the data keys in the backup.
 
-use pontoon_archive::internal::{CurrentHistory, Identified};
-use pontoon_cluster::internal::change_control;
-use pontoon_node::meta::internal::{Erasure, Tenants, is_settled};
-use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, ControlCommand, GroupKind, Registry, RestoreCommand};
+use pontoon_archive::{CurrentHistory, Identified};
+use pontoon_cluster::change_control;
 use pontoon_proto::v1::admin_server::Admin as _;
 use pontoon_proto::v1::erasure_place::{Kind, State};
 use pontoon_proto::v1::erasures_server::Erasures;
 use pontoon_proto::v1::{self as api, ErasurePlace, ErasureReceipt, StorePurges, store_purges};
+use pontoon_registry::internal::{Erasure, Tenants, is_settled};
+use pontoon_registry::{AUDIT_NAME, ClusterVersion, ControlCommand, GroupKind, Registry, RestoreCommand};
 use tonic::{Request, Response, Status};
 
 use crate::{AdminService, registry_result};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{GroupKind, GroupRecord, MetaReply};
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{GroupKind, GroupRecord, MetaReply};
 use tonic::{Extensions, Status};
 
 use super::staleness::unconfirmed_absence;

@@ -1,4 +1,4 @@
-//! `Health`: collects the health reports of this store and its peers. `pontoon_cluster::diagnosis` evaluates them.
+//! `Health`: collects the health reports of this store and its peers. `pontoon_common::diagnosis` evaluates them.
 
 mod merge;
 
@@ -8,22 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_archive::internal::CurrentHistory;
-use pontoon_cluster::internal::{HistoryCheck, KeyRefused, Restorable, Starts, WorkKind, silent_keyspaces};
-use pontoon_cluster::{dormant, maintenance, now_ms, restart};
+use pontoon_archive::CurrentHistory;
+use pontoon_cluster::{Starts, dormant, maintenance, restart};
+use pontoon_common::diagnosis::silent_keyspaces;
+use pontoon_common::{HistoryCheck, KeyRefused, Restorable, WorkKind, now_ms};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
-use pontoon_gateway::internal::recent_costs;
 use pontoon_gateway::recent::millis;
-use pontoon_gateway::{Caller, Tls, files};
+use pontoon_gateway::{Caller, Tls, files, recent_costs};
 use pontoon_kv::{DiskUsage, Keyspace};
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::{
-    ClusterVersion, GroupRecord, OperatorRole, Permit, Registry, StoreRecord, StoreState,
-};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::internal::Tenants;
+use pontoon_registry::{
+    ClusterVersion, GroupRecord, OperatorRole, Permit, Registry, StoreRecord, StoreState,
+};
 use pontoon_tls::ConnectionLimit;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -71,7 +71,7 @@ pub struct HealthFacts {
 
 /// Diagnoses the group that the request named as `pontoon explain` does, for clients that cannot link that code.
 fn diagnosis(health: &api::HealthResponse) -> Option<api::GroupDiagnosis> {
-    use pontoon_cluster::diagnosis::{Severity, Traffic, explain};
+    use pontoon_common::diagnosis::{Severity, Traffic, explain};
     let explanation = explain(health)?;
     let Traffic { window_ms, requests, failures, .. } = Traffic::of(health, health.group.as_ref()?.group_id);
     let state = match explanation.state {
@@ -294,7 +294,7 @@ impl AdminService {
         let (moved, fenced): (Vec<_>, Vec<_>) = fenced.partition(|it| it.move_state().finished);
         api::StoreHealth {
             name: backup.name,
-            version: pontoon_cluster::BuildInfo::current().to_semver(),
+            version: pontoon_common::BuildInfo::current().to_semver(),
             up_ms: backup.up_ms,
             clock_ms: now_ms(),
             volumes: volumes(&self.data_dir),

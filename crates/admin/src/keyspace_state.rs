@@ -1,6 +1,6 @@
 //! The state of a local keyspace replica, from which the health report and the console's table derive theirs.
 
-use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
+use pontoon_common::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
 use pontoon_kv::Keyspace;
 use pontoon_proto::etcdserverpb::{AlarmMember, AlarmType};
 use pontoon_proto::v1::{self as api, KeyspaceCondition};

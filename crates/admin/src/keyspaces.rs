@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::{GroupKind, GroupRecord, KeyspaceChange, Retirement};
 use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS, WITHOUT_SHARDS};
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::internal::Tenants;
+use pontoon_registry::{GroupKind, GroupRecord, KeyspaceChange, Retirement};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::definition::Leniency;

@@ -4,11 +4,11 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::internal::wait_until;
+use pontoon_cluster::wait_until;
 use pontoon_kv::pending;
-use pontoon_node::meta::internal::Wait;
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::internal::Wait;
 use tonic::{Request, Response, Status};
 
 use super::{AdminService, LEADER_TIMEOUT};
@@ -92,7 +92,8 @@ impl AdminService {
             }
             let before = self.store.node.leadership(group);
             if before.and_then(|(_, leader)| leader) != Some(own) {
-                self.store.node
+                self.store
+                    .node
                     .try_take_leadership(group)
                     .await
                     .map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -167,7 +168,8 @@ impl AdminService {
         }
         let before_ms = in_force().await.ok_or_else(|| Status::unavailable("the store is stopping"))?;
         if before_ms != millis {
-            self.store.node
+            self.store
+                .node
                 .try_change_election_timer(group, millis)
                 .await
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;

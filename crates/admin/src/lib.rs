@@ -7,19 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use pontoon_cluster::StoreHandle;
-use pontoon_cluster::{UsageError, change_registry, is_id, observed};
+use pontoon_cluster::{StoreHandle, change_registry, observed};
+use pontoon_common::{UsageError, is_id};
 use pontoon_gateway::files::Files;
-use pontoon_gateway::internal::ClientConnections;
 use pontoon_gateway::recent::RecentStats;
-use pontoon_gateway::{AuditLog, Caller, Exposure, Relay, RequestTimes, StoreDialer};
+use pontoon_gateway::{AuditLog, Caller, ClientConnections, Exposure, Relay, RequestTimes, StoreDialer};
 use pontoon_kv::Keyspace as KvKeyspace;
 use pontoon_kv::outcome;
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::{
-    GroupKind, GroupRecord, META_GROUP, Registry, StoreRecord, StoreState, meta_command,
-};
-use pontoon_node::{Injection, ProposeError};
+use pontoon_node::ProposeError;
+use pontoon_node::internal::Injection;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::admin_server::{Admin, AdminServer};
 use pontoon_proto::v1::credentials_server::CredentialsServer;
@@ -29,6 +25,8 @@ use pontoon_proto::v1::operators_server::OperatorsServer;
 use pontoon_proto::v1::placement_server::PlacementServer;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::internal::Tenants;
+use pontoon_registry::{GroupKind, GroupRecord, META_GROUP, Registry, StoreRecord, StoreState, meta_command};
 use tonic::service::Routes;
 use tonic::{Extensions, Request, Response, Status};
 
@@ -244,14 +242,14 @@ impl AdminService {
         }
     }
 
-    async fn change(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
+    async fn change(&self, change: meta_command::Change) -> Result<pontoon_registry::MetaReply, Status> {
         if let Some(refused) = operators::protect_audit_log(&self.registry(), &change) {
             return Ok(refused);
         }
         self.propose_closed(change).await
     }
 
-    async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
+    async fn propose(&self, change: meta_command::Change) -> Result<pontoon_registry::MetaReply, Status> {
         let effects = Effects::of([&change], &self.registry());
         let propose =
             async { registry_result(change_registry(&self.store.node, self.with_placement(change)).await) };

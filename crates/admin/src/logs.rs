@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
-use pontoon_cluster::random_entry_id;
+use pontoon_common::random_entry_id;
 use pontoon_gateway::{Caller, TenantCall, TenantWork};
 use pontoon_kv::internal::log::{Conditions, Control, PinnedLog, encode_append, is_expired, pin};
 use pontoon_kv::internal::{Authorization, Ownership, propose_status};
@@ -19,11 +19,11 @@ use pontoon_kv::log::{Append, AppendRefused, ENTRY_BYTES_MAX, LogEntry, LogState
 use pontoon_kv::{EtcdError, outcome};
 use pontoon_node::ReadError;
 use pontoon_node::internal::is_outdone;
-use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord};
 use pontoon_proto::metadata::{LAST_ENTRY_ID, SINCE};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, StoreId};
+use pontoon_registry::{ClusterVersion, GroupKind, GroupRecord};
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
@@ -198,7 +198,12 @@ impl AdminService {
             Ok(LogRoute::Here(log)) => Ok(LogLocation::Here(log)),
             Ok(LogRoute::Elsewhere(stores)) => {
                 self.relay.pass_on(request);
-                Ok(LogLocation::Elsewhere(self.relay.log_channel(&self.dialer, &self.store.node, name, stores)))
+                Ok(LogLocation::Elsewhere(self.relay.log_channel(
+                    &self.dialer,
+                    &self.store.node,
+                    name,
+                    stores,
+                )))
             }
             Err(refusal) => self.opened_log(record.id()).await.map(LogLocation::Here).ok_or(refusal),
         }

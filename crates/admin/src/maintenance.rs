@@ -1,15 +1,14 @@
 //! `pontoon.v1.Placement`: drains, and whether a store may stop.
 
-use pontoon_cluster::internal::wait_until;
 use pontoon_cluster::maintenance::{Stop, Verdict, check_stop};
-use pontoon_cluster::observed;
+use pontoon_cluster::{observed, wait_until};
 use pontoon_kv::pending;
 use pontoon_node::internal::reported_leads;
-use pontoon_node::meta::internal::Wait;
-use pontoon_node::meta::meta_command::{Change, DrainStore};
-use pontoon_node::meta::{Observed, Registry, movable_replicas};
 use pontoon_proto::v1::placement_server::Placement;
 use pontoon_proto::v1::{self as api};
+use pontoon_registry::internal::Wait;
+use pontoon_registry::meta_command::{Change, DrainStore};
+use pontoon_registry::{Observed, Registry, movable_replicas};
 use tonic::{Request, Response, Status};
 
 use super::AdminService;
@@ -61,8 +60,7 @@ fn replicas_to_drain(registry: &Registry, store: u64) -> u64 {
 }
 
 fn sole_voter(registry: &Registry, store: u64) -> u64 {
-    let is_sole =
-        |group: &pontoon_node::meta::GroupRecord| group.voters().map(|voter| voter.store).eq([store]);
+    let is_sole = |group: &pontoon_registry::GroupRecord| group.voters().map(|voter| voter.store).eq([store]);
     let groups =
         registry.groups.sorts().filter(|(first, _)| is_sole(first)).map(|(_, alike)| alike.count() as u64);
     groups.sum::<u64>() + u64::from(registry.meta.as_ref().is_some_and(is_sole))

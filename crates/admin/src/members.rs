@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use pontoon_cluster::internal::{RemovalError, begin_removal, removal_wait, wait_until};
-use pontoon_cluster::is_settled;
+use pontoon_cluster::{RemovalError, begin_removal, is_settled, removal_wait, wait_until};
 use pontoon_kv::pending;
-use pontoon_node::meta::internal::Wait;
-use pontoon_node::meta::{RemovedStore, ReplicaState, StoreRecord};
 use pontoon_proto::v1 as api;
+use pontoon_registry::internal::Wait;
+use pontoon_registry::{RemovedStore, ReplicaState, StoreRecord};
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
@@ -92,7 +91,7 @@ impl AdminService {
     ) -> Result<api::ListMovesResponse, Status> {
         let api::ListMovesRequest { store, wait_ms } = *request.get_ref();
         let deadline = pending::deadline(&request);
-        let knows = |registry: &pontoon_node::meta::Registry| {
+        let knows = |registry: &pontoon_registry::Registry| {
             registry.stores.contains_key(&store) || registry.removed.contains_key(&store)
         };
         // Callers take a store that is not known for removed, so the local registry must not merely lag.

@@ -4,13 +4,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_cluster::hosts;
-use pontoon_cluster::internal::record_positions;
+use pontoon_cluster::{hosts, record_positions};
 use pontoon_kv::keyspace::HostMeaning;
-use pontoon_node::meta::internal::{NamePosition, RecordPositions};
-use pontoon_node::meta::{ClusterVersion, DEFAULT_GROUP, GroupRecord, canonical_host};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
+use pontoon_registry::internal::{NamePosition, RecordPositions};
+use pontoon_registry::{ClusterVersion, DEFAULT_GROUP, GroupRecord, canonical_host};
 use tonic::{Request, Status};
 
 use crate::{AdminService, registry_result, remote};

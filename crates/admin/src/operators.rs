@@ -1,11 +1,11 @@
 //! `pontoon.v1.Operators`: manages the users of the admin API and closed (private) keyspaces. The gateway's `rights.rs` defines
 //! each role's permissions.
 
-use pontoon_node::meta::{
-    AUDIT_NAME, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name, meta_command,
-};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::operators_server::Operators;
+use pontoon_registry::{
+    AUDIT_NAME, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name, meta_command,
+};
 use tonic::{Request, Response, Status};
 
 use super::AdminService;

@@ -25,7 +25,7 @@ fn report(report: api::StoreHealth, stores: &[u64], group_id: u64, tenant: Optio
         api::Costs { cpu_us: 0, ..costs }
     });
     let mut latencies = report.latencies;
-    let own_queue = pontoon_cluster::diagnosis::Explanation::queue_latency_name(group_id);
+    let own_queue = pontoon_common::diagnosis::Explanation::queue_latency_name(group_id);
     latencies.retain(|latency| ["sync", "apply", &own_queue].contains(&latency.what.as_str()));
     let mut traffic = report.traffic;
     traffic.retain(|traffic| traffic.keyspace_id == group_id);

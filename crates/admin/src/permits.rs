@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use pontoon_cluster::maintenance::{PermitRequest, Stop, acquire_permit, release_permit};
+use pontoon_cluster::observed;
 use pontoon_cluster::upgrade::{NotFinalized, finalize};
-use pontoon_cluster::{escape_unprintable, observed, random_u64};
+use pontoon_common::{escape_unprintable, random_u64};
 use pontoon_kv::{outcome, pending};
 use pontoon_node::ProposeError;
-use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_proto::v1::store_maintenance_server::StoreMaintenance;
 use pontoon_proto::v1::{self as api};
+use pontoon_registry::{Registry, StoreRecord};
 use tonic::{Request, Response, Status};
 
 use super::AdminService;

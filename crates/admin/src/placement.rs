@@ -1,12 +1,11 @@
 //! Moves a replica from one store to another at an operator's request.
 
-use pontoon_cluster::internal::wait_until;
-use pontoon_cluster::observed;
+use pontoon_cluster::{observed, wait_until};
 use pontoon_kv::pending;
-use pontoon_node::meta::meta_command::Change;
-use pontoon_node::meta::{GroupRecord, MoveOutcome, MoveRecord, ReplicaState, StoreRecord};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::meta_command::Change;
+use pontoon_registry::{GroupRecord, MoveOutcome, MoveRecord, ReplicaState, StoreRecord};
 use tonic::{Extensions, Request, Status};
 
 use super::AdminService;

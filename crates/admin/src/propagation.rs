@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_cluster::internal::{listed, wait_until};
-use pontoon_cluster::observed;
+use pontoon_cluster::{observed, wait_until};
+use pontoon_common::diagnosis::listed;
 use pontoon_kv::pending;
-use pontoon_node::meta::internal::Wait;
-use pontoon_node::meta::{GroupRecord, KeyspaceChange, META_GROUP, Registry};
 use pontoon_raft_core::types::{GroupId, LogIndex};
+use pontoon_registry::internal::Wait;
+use pontoon_registry::{GroupRecord, KeyspaceChange, META_GROUP, Registry};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 

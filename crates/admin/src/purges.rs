@@ -1,13 +1,13 @@
 //! `pontoon.v1.Purges`: asks the stores which deleted groups may still be in their files.
 
 use futures_util::future::join_all;
-use pontoon_cluster::internal::local_purges;
+use pontoon_cluster::local_purges;
 use pontoon_gateway::Relay;
-use pontoon_node::meta::{StoreRecord, StoreState};
 use pontoon_proto::v1::purges_client::PurgesClient;
 use pontoon_proto::v1::purges_server::Purges;
 use pontoon_proto::v1::store_purges::State;
 use pontoon_proto::v1::{ListPurgesRequest, ListPurgesResponse, StorePurges};
+use pontoon_registry::{StoreRecord, StoreState};
 use tonic::{Code, Request, Response, Status};
 
 use crate::AdminService;

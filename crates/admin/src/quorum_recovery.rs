@@ -3,13 +3,12 @@
 
 use std::sync::Arc;
 
-use pontoon_cluster::internal::{begin_recovery, plan_recovery, wait_until};
-use pontoon_cluster::observed;
+use pontoon_cluster::{begin_recovery, observed, plan_recovery, wait_until};
 use pontoon_kv::pending;
-use pontoon_node::meta::internal::{OnlineRecovery, Wait};
-use pontoon_node::meta::{RecoveredGroup, RecoveryRecord, Registry, StoreRecord, StoreState};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::quorum_recovery_server::QuorumRecovery;
+use pontoon_registry::internal::{OnlineRecovery, Wait};
+use pontoon_registry::{RecoveredGroup, RecoveryRecord, Registry, StoreRecord, StoreState};
 use tonic::{Request, Response, Status};
 
 use super::AdminService;

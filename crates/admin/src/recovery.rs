@@ -1,9 +1,10 @@
 //! `pontoon.v1.DisasterRecovery`: announced restores, revocations from backups, and requests to promote a standby.
 
-use pontoon_cluster::{change_restores, now_ms};
-use pontoon_node::meta::{AUDIT_NAME, RestoreCommand};
+use pontoon_cluster::change_restores;
+use pontoon_common::now_ms;
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::disaster_recovery_server::DisasterRecovery;
+use pontoon_registry::{AUDIT_NAME, RestoreCommand};
 use tonic::{Request, Response, Status};
 
 use super::AdminService;

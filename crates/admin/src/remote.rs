@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pontoon_gateway::{Relay, StoreChannel};
 use pontoon_node::internal::{Candidate, connected_peers, ranked_stores, replica_health};
-use pontoon_node::meta::GroupRecord;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::GroupRecord;
 use tonic::{Code, Request, Response, Status};
 
 use crate::AdminService;

@@ -49,7 +49,7 @@ impl AdminService {
     /// Waits until the local registry has every change that was committed before this call. Returns `false` after a
     /// timeout, and the response is then marked as stale.
     pub(crate) async fn catch_up(&self) -> bool {
-        let is_current = pontoon_cluster::internal::catch_up(&self.store.node).await;
+        let is_current = pontoon_cluster::catch_up(&self.store.node).await;
         record(!is_current);
         is_current
     }

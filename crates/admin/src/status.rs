@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use pontoon_cluster::{fatal_errors, observed, restart};
 use pontoon_gateway::{Caller, Relay};
-use pontoon_node::meta::{GroupKind, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreState};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
 use pontoon_raft_core::ServerPhase;
 use pontoon_raft_core::types::{GroupId, ReplicaId, Role, StoreId};
+use pontoon_registry::{GroupKind, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreState};
 use pontoon_storage::Space;
 use pontoon_transport::{Direction, Lane};
 use tonic::{Request, Response, Status};

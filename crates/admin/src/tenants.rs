@@ -1,13 +1,11 @@
 //! Changes a keyspace together with its shards. The registry's [`Tenants`] view has the rules.
 
-use pontoon_cluster::internal::change_batch;
-use pontoon_node::meta::internal::{Batch, Tenants, parent_name};
-use pontoon_node::meta::meta_command::Change;
-use pontoon_node::meta::{
-    ClusterVersion, DEFAULT_GROUP, GroupRecord, MetaReply, PutCertificates, Retirement,
-};
+use pontoon_cluster::change_batch;
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_server::Admin as _;
+use pontoon_registry::internal::{Batch, Tenants, parent_name};
+use pontoon_registry::meta_command::Change;
+use pontoon_registry::{ClusterVersion, DEFAULT_GROUP, GroupRecord, MetaReply, PutCertificates, Retirement};
 use tonic::Status;
 
 use super::{AdminService, Effects, operators, registry_result};

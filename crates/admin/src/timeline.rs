@@ -1,14 +1,14 @@
 //! `pontoon.v1.Timeline`: merges the replicated events with those that are still in the stores' outboxes.
 
 use futures_util::future::join_all;
-use pontoon_cluster::internal::{Event, listed};
-use pontoon_cluster::now_ms;
+use pontoon_common::diagnosis::listed;
+use pontoon_common::{Event, now_ms};
 use pontoon_gateway::{Caller, Relay};
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::{OperatorRole, StoreRecord, StoreState};
 use pontoon_proto::v1::timeline_client::TimelineClient;
 use pontoon_proto::v1::timeline_server::Timeline;
 use pontoon_proto::v1::{ListEventsRequest, ListEventsResponse};
+use pontoon_registry::internal::Tenants;
+use pontoon_registry::{OperatorRole, StoreRecord, StoreState};
 use tonic::{Request, Response, Status};
 
 use crate::AdminService;
@@ -31,8 +31,10 @@ pub(crate) async fn observe(admin: &AdminService) {
 impl AdminService {
     /// Returns the events in another store's outbox; `None` if it does not respond.
     async fn outbox_of(&self, store: &StoreRecord) -> Option<Vec<Event>> {
-        let channel =
-            self.channel_to(store.store).ok().filter(|_| self.store.node.transport().is_linked(store.id()))?;
+        let channel = self
+            .channel_to(store.store)
+            .ok()
+            .filter(|_| self.store.node.transport().is_linked(store.id()))?;
         let mut request = self.relay.own(ListEventsRequest::default());
         self.relay.pass_on(&mut request);
         let listed =

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
-use pontoon_node::meta::internal::{is_saved_shard, is_settled};
 use pontoon_proto::v1::ErasurePlace;
 use pontoon_proto::v1::erasure_place::{Kind, State};
+use pontoon_registry::internal::{is_saved_shard, is_settled};
 
 use crate::error::{Error, unusable};
 use crate::format::catalogue::{Catalogue, Extras, SavedGroup};
@@ -159,42 +160,45 @@ pub struct BackupErasure {
 ///
 /// # Errors
 /// The history does not have a group with this name and id, or the location cannot be read or written.
-pub async fn erase_from_backup(
-    from: &BackupLocation,
-    history: Option<&str>,
-    (name, id): (&str, u64),
-    confirm: impl FnOnce(&str) -> anyhow::Result<()>,
-) -> Result<BackupErasure, Error> {
-    let erase = async {
-        let root = from.bucket();
-        let chosen = choose_history(&root, histories(&root).await?, Query { history, ..Query::default() })?;
-        check_key(&root, &chosen)?;
-        let history = root.below(&chosen.name);
-        let tenant = match identify(&history, name, id).await? {
-            Identified::Found(tenant) if tenant.group.name == name => *tenant,
-            _ => {
-                let why = format!(
-                    "it has no {name:?} with the id {}; `pontoon backup list --output json` shows the ids",
-                    Hex(id)
-                );
-                return Err(unusable(history.place(), &why));
+pub fn erase_from_backup<'a>(
+    from: &'a BackupLocation,
+    history: Option<&'a str>,
+    (name, id): (&'a str, u64),
+    confirm: impl FnOnce(&str) -> anyhow::Result<()> + 'a,
+) -> LocalBoxFuture<'a, Result<BackupErasure, Error>> {
+    Box::pin(async move {
+        let erase = async {
+            let root = from.bucket();
+            let chosen =
+                choose_history(&root, histories(&root).await?, Query { history, ..Query::default() })?;
+            check_key(&root, &chosen)?;
+            let history = root.below(&chosen.name);
+            let tenant = match identify(&history, name, id).await? {
+                Identified::Found(tenant) if tenant.group.name == name => *tenant,
+                _ => {
+                    let why = format!(
+                        "it has no {name:?} with the id {}; `pontoon backup list --output json` shows the ids",
+                        Hex(id)
+                    );
+                    return Err(unusable(history.place(), &why));
+                }
+            };
+            if tenant.is_live && !chosen.is_one_off() {
+                confirm(&format!(
+                    "{name} is not deleted in this history; if its cluster still runs, that cluster can never back it up again"
+                ))?;
             }
+            let groups = tenant.shards.keys().copied().chain([id]).collect();
+            destroy(&history, &groups).await?;
+            let mut places = vec![destroyed(&history)];
+            if !unsealed(&history, &groups).await?.is_empty() {
+                places.push(remaining_batches(&history, "delete the whole history"));
+            }
+            places.extend(versions(&history, id).await?);
+            Ok(BackupErasure { tenant, is_complete: places.iter().all(is_settled), places })
         };
-        if tenant.is_live && !chosen.is_one_off() {
-            confirm(&format!(
-                "{name} is not deleted in this history; if its cluster still runs, that cluster can never back it up again"
-            ))?;
-        }
-        let groups = tenant.shards.keys().copied().chain([id]).collect();
-        destroy(&history, &groups).await?;
-        let mut places = vec![destroyed(&history)];
-        if !unsealed(&history, &groups).await?.is_empty() {
-            places.push(remaining_batches(&history, "delete the whole history"));
-        }
-        places.extend(versions(&history, id).await?);
-        Ok(BackupErasure { tenant, is_complete: places.iter().all(is_settled), places })
-    };
-    Ok(erase.await?)
+        Ok(erase.await?)
+    })
 }
 
 /// The history to which a store uploads. The store publishes it as a detail of its continuous backup.

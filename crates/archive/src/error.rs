@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use pontoon_cluster::{UsageError, one_line};
+use pontoon_common::{UsageError, one_line};
 use tonic::Code;
 
 /// The failure of a backup, restore, clone or rewind. Each message is one line that names the cause and, if possible, the fix.

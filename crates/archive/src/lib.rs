@@ -35,81 +35,71 @@
 //! the random ids (lineages) of their data directories.
 //!
 //! # Modules
+//! - `store`: the tasks of a store, which are the continuous backup and the standby.
+//! - `commands`: the operations of commands. Entry points return boxed futures, so callers do not compile them again.
+//!
+//! Both build on these:
 //! - `format`: the names, encodings and checksums of objects.
-//! - `continuous`: the uploader in each store, its checks of the bucket, and pruning.
 //! - `reader`: finds a restore point in a backup of any release, and assembles a group from its pieces.
-//! - `migration`: live import from and export to an etcd.
 //! - [`session`], [`snapshot`]: the connection to a cluster; snapshots and files of single groups.
-//! - `backup`, `restore`, `rewind`, `inspect`, `rekey`, `erasure`: the operations.
+//! - `restore`, `erasure`: copy tenants into a cluster, and erase them from a backup.
 //! - `loader`: fills an incoming keyspace, for restores, clones, imports, standbys and moves.
 //! - `operators`: copies operators from a backup or another cluster.
-//! - `moves`: moves a keyspace to another cluster ([`move_keyspace`]).
-//! - `standby`: follows another cluster's continuous backup ([`StandbyTask`]).
-//! - `startup`: the status of an uploader or a standby that has not found its history yet.
 //! - `compat`: reads and prunes the backup layouts of earlier releases.
 
-mod backup;
 mod clock;
+mod commands;
 mod compat;
-mod continuous;
 mod erasure;
 mod error;
 mod format;
-mod inspect;
 mod loader;
-mod migration;
-mod moves;
 mod operators;
 mod reader;
-mod rekey;
 mod restore;
-mod rewind;
 pub mod session;
 pub mod snapshot;
-mod standby;
-mod startup;
+mod store;
 #[cfg(test)]
 mod tests;
 
-pub use backup::export::{BackupExportOptions, BackupExportReport, ExportedGroup, export_backup};
-pub use backup::{BackupOptions, BackupReport, backup};
-pub use continuous::archivist::{Archivist, AskHealth, KeyPolicy};
+pub use commands::backup::export::{BackupExportOptions, BackupExportReport, ExportedGroup, export_backup};
+pub use commands::backup::{BackupOptions, BackupReport, backup};
+pub use commands::inspect::{
+    BackupListing, CompactionGap, ListedGroup, ListedRange, list_backup, verify_backup,
+};
+pub use commands::migration::{
+    CutOverOptions, EtcdCluster, ExportOptions, ExportReport, ImportOptions, ImportReport, cut_over_to_etcd,
+    export, import,
+};
+pub use commands::moves::{MoveOptions, MoveReport, MoveStage, cancel_move, move_keyspace};
+pub use commands::rekey::{RekeyReport, rekey_backup};
+pub use commands::rewind::scope::RewindScope;
+pub use commands::rewind::{RewindOptions, RewindReport, rewind, rewind_scope};
 pub use erasure::{BackupErasure, CataloguedTenant, erase_from_backup};
+pub use erasure::{CurrentHistory, Identified};
 pub use error::Error;
 pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};
 pub use format::history::{History, current_history, histories};
 pub use format::piece::{Kind, Piece};
-pub use inspect::{BackupListing, CompactionGap, ListedGroup, ListedRange, list_backup, verify_backup};
-pub use migration::{
-    CutOverOptions, EtcdCluster, ExportOptions, ExportReport, ImportOptions, ImportReport, cut_over_to_etcd,
-    export, import,
-};
-pub use moves::{MoveOptions, MoveReport, MoveStage, cancel_move, move_keyspace};
 pub use reader::assembly::{AssemblyError, assemble};
 pub use reader::download::{Download, locate, plan};
 pub use reader::location::BackupLocation;
 pub use reader::restore_point::{Plan, PlanError, RestorePoint, Until};
 pub use reader::survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
-pub use rekey::{RekeyReport, rekey_backup};
 pub use restore::keyspace::{RestoredKeyspace, RevisionBump, restore_keyspace};
 pub use restore::log::clone_log;
 pub use restore::new_keyspace::{
     CloneOptions, KeyspaceRestoreOptions, clone_keyspace, restore_keyspace_from_backup,
     restore_keyspace_from_file,
 };
-pub use restore::{FailedGroup, Reached, RestoreMode, RestoreOptions, RestoreReport, restore, restore_with};
-pub use rewind::scope::RewindScope;
-pub use rewind::{RewindOptions, RewindReport, rewind, rewind_scope};
+pub use restore::{FailedGroup, Reached, RestoreMode, RestoreOptions, RestoreReport, restore};
+pub use session::calls::{log_in, request};
 pub use session::{Event, Operation, Session};
 pub use snapshot::definition::{KeyspaceSpec, Overrides};
 pub use snapshot::download::{SavedKeyspace, SnapshotFormat, save_keyspace};
-pub use standby::{LiftedFence, StandbyTask, lift_fence};
-
-/// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
-pub mod internal {
-    pub use crate::erasure::{CurrentHistory, Identified};
-    pub use crate::session::calls::{log_in, request};
-}
+pub use store::continuous::archivist::{Archivist, AskHealth, KeyPolicy};
+pub use store::standby::{LiftedFence, StandbyTask, lift_fence};
 
 use std::time::{Duration, UNIX_EPOCH};
 

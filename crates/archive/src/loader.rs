@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use pontoon_kv::archive::Replayer;
 use pontoon_kv::internal::{Stage, is_consistent};
-use pontoon_node::DriverStep;
+use pontoon_node::internal::DriverStep;
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{

@@ -7,14 +7,14 @@
 use std::collections::HashMap;
 
 use futures_util::TryStreamExt as _;
-use pontoon_cluster::UsageError;
-use pontoon_node::meta::{OperatorRecord, OperatorRole as Role, Operators};
+use pontoon_common::UsageError;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{
     AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, ListRetiredRequest, NewToken, Operator,
     OperatorRole, SaveRequest,
 };
+use pontoon_registry::{OperatorRecord, OperatorRole as Role, Operators};
 use prost::Message as _;
 use tonic::{Code, Status};
 

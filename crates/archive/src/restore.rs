@@ -5,11 +5,12 @@
 //! unchanged and reported.
 
 use anyhow::Context as _;
+use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pontoon_cluster::{UsageError, one_line};
-use pontoon_node::DriverStep;
-use pontoon_node::meta::AUDIT_NAME;
+use pontoon_common::{UsageError, one_line};
+use pontoon_node::internal::DriverStep;
 use pontoon_proto::v1::NewKeyspace;
+use pontoon_registry::AUDIT_NAME;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -258,31 +259,18 @@ pub(crate) fn audit_name<'a>(groups: impl Iterator<Item = &'a SavedGroup> + Clon
     names.take(groups.clone().count() + 1).find(is_free).unwrap_or_default()
 }
 
-/// Restores a backup into the cluster, in the default [`RestoreMode`]. After an interruption, the same call completes the
-/// restore.
-///
-/// # Errors
-/// As for [`restore_with`], or a group could not be restored.
-pub async fn restore(
-    session: &Session,
-    from: &BackupLocation,
-    options: &RestoreOptions,
-) -> Result<RestoreReport, Error> {
-    let report = restore_with(session, from, options, RestoreMode::default()).await?;
-    report.failure().map_or(Ok(report), |failure| Err(Error::Failed(failure)))
-}
-
-/// Restores every group of a backup that can be restored. The others are in [`RestoreReport::failed`].
+/// Restores every group of a backup that can be restored. The others are in [`RestoreReport::failed`]. After an
+/// interruption, the same call completes the restore.
 ///
 /// # Errors
 /// The backup lacks the requested point, the cluster is unavailable, or the only requested keyspace cannot be restored.
-pub async fn restore_with(
-    session: &Session,
-    from: &BackupLocation,
-    options: &RestoreOptions,
+pub fn restore<'a>(
+    session: &'a Session,
+    from: &'a BackupLocation,
+    options: &'a RestoreOptions,
     mode: RestoreMode,
-) -> Result<RestoreReport, Error> {
-    Ok(run(session, from, options, mode).await?)
+) -> LocalBoxFuture<'a, Result<RestoreReport, Error>> {
+    Box::pin(async move { Ok(run(session, from, options, mode).await?) })
 }
 
 /// Selects a restore point, and shows the warnings about it.

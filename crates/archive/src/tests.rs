@@ -9,19 +9,19 @@ use futures_util::TryStreamExt as _;
 use pontoon_bucket::Bucket;
 use pontoon_kv::archive::Moment;
 use pontoon_kv::internal::log::CONTROLLED_LOG_MAGIC;
-use pontoon_node::meta::Registry;
 use pontoon_proto::v1::LogEntry;
+use pontoon_registry::Registry;
 use pontoon_testing::Random;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use crate::continuous::bucket_view::BucketView;
-use crate::continuous::pruning;
 use crate::format::batch::Builder;
 use crate::format::envelope::Header;
 use crate::format::envelope::tests::bucket;
 use crate::format::segment::{self, Method, Segment, Summary};
 use crate::format::timeline::Sample;
+use crate::store::continuous::bucket_view::BucketView;
+use crate::store::continuous::pruning;
 use crate::{Catalogue, Download, Inventory, Kind, Piece, SavedGroup, Until, assemble, verify_batches};
 
 fn seeded() -> Random {
@@ -269,7 +269,7 @@ async fn read_all(history: &Bucket) -> (Option<Vec<Vec<u8>>>, bool) {
         states = restore.await;
     }
     if let Ok(bucket_view) = BucketView::load(history, u64::MAX).await {
-        ids.iter().for_each(|id| _ = crate::continuous::source::Progress::find(&bucket_view, *id, 1));
+        ids.iter().for_each(|id| _ = crate::store::continuous::source::Progress::find(&bucket_view, *id, 1));
     }
     let verified = async {
         let inventory = Inventory::load(history).await.ok()?;

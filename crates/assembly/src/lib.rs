@@ -15,17 +15,16 @@ use pontoon_admin::{AdminService, HealthFacts};
 use pontoon_archive::{Archivist, AskHealth};
 use pontoon_cluster::runtime::Runtime;
 use pontoon_cluster::{JoinRules, NodeConsensus, Schemes, upgrade};
-use pontoon_gateway::health::{self, Measured, MetricsPage};
-use pontoon_gateway::internal::ClientConnections;
+use pontoon_gateway::health::{Measured, MetricsPage};
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
-    AuditLog, ClientServer, ClientServices, DefaultKeyspace, Exposure, FairQueue, Relay, RequestTimes,
-    Stages, StartupStage, Tunnels, WithoutAdmin,
+    AuditLog, ClientConnections, ClientServer, ClientServices, DefaultKeyspace, Exposure, FairQueue, Relay,
+    RequestTimes, Stages, StartupStage, Tunnels, WithoutAdmin, health,
 };
 use pontoon_kv::{EtcdServices, MaintenanceStats};
-use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::v1::HealthRequest;
 use pontoon_proto::v1::admin_server::Admin as _;
+use pontoon_registry::AUDIT_NAME;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::service::Routes;

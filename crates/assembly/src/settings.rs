@@ -6,7 +6,7 @@ use std::time::Duration;
 use pontoon_admin::SetLogFilter;
 use pontoon_archive::KeyPolicy;
 use pontoon_bucket::Bucket;
-use pontoon_cluster::internal::Starts;
+use pontoon_cluster::Starts;
 use pontoon_gateway::files::Files;
 use pontoon_gateway::{AuditLines, ClientSettings, ExposedPorts, Tls};
 use pontoon_kv::Limits;

@@ -10,7 +10,7 @@ use http::{Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use pontoon_cluster::Endpoint;
+use pontoon_common::Endpoint;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 
 use super::wire::Keyspace;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use anyhow::anyhow;
-use pontoon_cluster::Endpoint;
+use pontoon_common::Endpoint;
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::{

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use hdrhistogram::Histogram;
-use pontoon_cluster::one_line;
+use pontoon_common::one_line;
 use serde::Serialize;
 
 use dataset::Dataset;

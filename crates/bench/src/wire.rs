@@ -15,7 +15,7 @@ use h2::client::{Builder, SendRequest};
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, TE};
 use http::uri::{Authority, Scheme};
 use http::{Method, Request, StatusCode, Uri, Version};
-use pontoon_cluster::Endpoint;
+use pontoon_common::Endpoint;
 use prost::Message;
 use tokio::io::AsyncWrite;
 use tokio::sync::Mutex;

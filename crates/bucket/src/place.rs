@@ -99,7 +99,6 @@ impl BucketUrl {
     }
 
     /// Returns the options as the query of a URL, with its `?`; empty without options.
-    #[doc(hidden)]
     #[must_use]
     pub fn options(&self) -> String {
         let addressing = match self.addressing {

@@ -3,7 +3,7 @@
 
 use clap::Args;
 use pontoon_archive::BackupOptions;
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 
 use super::Global;
 use inspect::InspectCommand;

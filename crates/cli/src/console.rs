@@ -21,7 +21,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use pontoon_cluster::{Endpoint, OperatorToken};
+use pontoon_common::{Endpoint, OperatorToken};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{IdentityRequest, ListStoresRequest};
 use ring::digest::{SHA256, digest};

@@ -10,8 +10,7 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use clap::Subcommand;
-use pontoon_cluster::diagnosis::Verdict;
-use pontoon_cluster::internal::Evidence;
+use pontoon_common::diagnosis::{Evidence, Verdict};
 use pontoon_proto::v1::{HealthRequest, HealthResponse, StatusRequest, StoreDebug, StoreHealth};
 use serde::Serialize;
 

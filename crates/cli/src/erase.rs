@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use pontoon_archive::{GroupKind, format_time};
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_proto::v1::erasure_place::State;
 use pontoon_proto::v1::erasures_client::ErasuresClient;
 use pontoon_proto::v1::{EraseRequest, ErasurePlace, ErasureReceipt, GetReceiptRequest};

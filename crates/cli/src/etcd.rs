@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use pontoon_archive::EtcdCluster;
-use pontoon_cluster::{Endpoint, UsageError};
+use pontoon_common::{Endpoint, UsageError};
 
 use super::backup::Endpoints;
 use super::connect::{Dialer, endpoint};

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use pontoon_archive::format_time;
-use pontoon_cluster::internal::{Event, EventKind};
-use pontoon_cluster::{escape_unprintable, keyspace_name};
+use pontoon_common::{Event, EventKind, escape_unprintable, keyspace_name};
 use pontoon_proto::v1::ListEventsRequest;
 use pontoon_proto::v1::timeline_client::TimelineClient;
 use serde::Serialize;

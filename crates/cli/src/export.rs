@@ -2,7 +2,7 @@
 
 use clap::Args;
 use pontoon_archive::{ExportOptions, ExportReport, cut_over_to_etcd};
-use pontoon_cluster::keyspace_name;
+use pontoon_common::keyspace_name;
 
 use super::Global;
 use super::backup::session;

@@ -6,7 +6,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::FutureExt as _;
 use pontoon_archive::{CutOverOptions, ImportOptions};
-use pontoon_cluster::keyspace_name;
+use pontoon_common::keyspace_name;
 use tokio::sync::oneshot;
 
 use super::backup::asking_session;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use pontoon_cluster::{keyspace_name, one_line};
+use pontoon_common::{keyspace_name, one_line};
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use serde::Serialize;
 

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use pontoon_archive::{CloneOptions, GroupKind, clone_keyspace};
-use pontoon_cluster::keyspace_name;
+use pontoon_common::keyspace_name;
 use pontoon_proto::v1::{DescribeKeyspaceRequest, ListKeyspacesRequest, UnfinishedRestore};
 use serde::Serialize;
 

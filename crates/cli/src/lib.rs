@@ -25,8 +25,8 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use futures_util::future::LocalBoxFuture;
-use pontoon_cluster::{BuildInfo, Endpoint, UsageError};
-use pontoon_node::{Failures, Injection};
+use pontoon_common::{BuildInfo, Endpoint, UsageError};
+use pontoon_node::internal::{Failures, Injection};
 
 use args::config::Sources;
 use output::OutputFormat;

@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Subcommand;
 use pontoon_archive::GroupKind;
-use pontoon_cluster::{UsageError, keyspace_name, random_entry_id};
+use pontoon_common::{UsageError, keyspace_name, random_entry_id};
 use pontoon_kv::outcome;
 use pontoon_proto::metadata::SINCE;
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -436,7 +436,7 @@ fn print_followed(row: &EntryRow, is_snapshot: bool, output: OutputFormat) -> an
         OutputFormat::Json => serde_json::to_string(row)?,
     };
     let mut out = std::io::stdout().lock();
-    match writeln!(out, "{}", pontoon_cluster::escape_unprintable(&line)).and_then(|()| out.flush()) {
+    match writeln!(out, "{}", pontoon_common::escape_unprintable(&line)).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(error.into()),

@@ -1,8 +1,8 @@
 //! `pontoon store purges`, and what the commands that delete a group permanently say about its bytes.
 
 use anyhow::bail;
-use pontoon_cluster::internal::listed;
-use pontoon_node::purge::PURGE_TIME_MAX;
+use pontoon_common::diagnosis::listed;
+use pontoon_node::internal::purge::PURGE_TIME_MAX;
 use pontoon_proto::v1::purges_client::PurgesClient;
 use pontoon_proto::v1::store_purges::State;
 use pontoon_proto::v1::{ListPurgesRequest, StorePurges};

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use pontoon_cluster::UsageError;
 use pontoon_cluster::recovery::{GroupFate, GroupSummary, Plan, PlanSummary};
-use pontoon_node::meta::{AUDIT_NAME, DEFAULT_NAME};
+use pontoon_common::UsageError;
 use pontoon_proto::v1::quorum_recovery_client::QuorumRecoveryClient;
 use pontoon_proto::v1::{
     ApplyRecoveryRequest, GetRecoveryRequest, GetRecoveryResponse, ListRecoveriesRequest,
     PlanRecoveryRequest, Recovery,
 };
+use pontoon_registry::{AUDIT_NAME, DEFAULT_NAME};
 use serde::Serialize;
 use tonic::{Code, Response, Status};
 

@@ -7,10 +7,10 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
-use pontoon_cluster::BuildInfo;
-use pontoon_cluster::diagnosis::{Problem, Severity, Verdict, is_healthy};
-use pontoon_cluster::internal::Evidence;
-use pontoon_cluster::internal::{TenantRates, tenant_rates};
+use pontoon_common::BuildInfo;
+use pontoon_common::diagnosis::{
+    Evidence, Problem, Severity, TenantRates, Verdict, is_healthy, tenant_rates,
+};
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
     ClusterStatus, GroupKind, GroupStatus, GroupSummary, HealthRequest, ScrubPass, StateSize, StatusRequest,

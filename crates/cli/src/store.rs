@@ -7,12 +7,12 @@ pub(crate) mod removal;
 mod shed;
 
 use clap::Subcommand;
-use pontoon_cluster::{HostPort, UsageError};
-use pontoon_node::meta::DEFAULT_NAME;
+use pontoon_common::{HostPort, UsageError};
 use pontoon_proto::etcdserverpb::MemberAddRequest;
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_proto::v1::ListStoresRequest;
+use pontoon_registry::DEFAULT_NAME;
 use serde::Serialize;
 use tonic::Request;
 use tonic::metadata::MetadataValue;

@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
-use pontoon_cluster::diagnosis::{Explanation, problems};
-use pontoon_cluster::internal::{TenantRates, tenant_rates};
+use pontoon_common::diagnosis::{Explanation, TenantRates, problems, tenant_rates};
 use pontoon_proto::v1::status_response;
 use pontoon_proto::v1::{
     ClusterStatus, Connection, ConnectionDirection, ConnectionLane, HealthResponse, IdentityRequest,

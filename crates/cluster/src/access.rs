@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_kv::internal::{AccessGate, access_barrier};
-use pontoon_node::meta::internal::{AccessCommand, PendingChange};
-use pontoon_node::meta::{ClusterVersion, META_GROUP, Registry};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::internal::{AccessCommand, PendingChange};
+use pontoon_registry::{ClusterVersion, META_GROUP, Registry};
 use tokio::time::{sleep, timeout};
 
 use crate::handle::StoreHandle;

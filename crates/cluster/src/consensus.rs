@@ -7,10 +7,10 @@ use pontoon_kv::Retention;
 use pontoon_kv::consensus::{
     Consensus, MemberChange, MemberChangeError, MemberInfo, MoveLeaderError, ReplicaStatus,
 };
-use pontoon_node::meta::internal::NameFloor;
-use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, RestoreCommand, StoreRecord, meta_command};
 use pontoon_node::{ProposeError, ReadError};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
+use pontoon_registry::internal::NameFloor;
+use pontoon_registry::{DEFAULT_GROUP, META_GROUP, RestoreCommand, StoreRecord, meta_command};
 use pontoon_tls::ServerTls;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use pontoon_kv::Engine;
 use pontoon_measure::works::Works;
 use pontoon_node::Node;
-use pontoon_node::meta::Registry;
+use pontoon_registry::Registry;
 use pontoon_storage::Header;
 use tokio::sync::watch;
 

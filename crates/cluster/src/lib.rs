@@ -12,80 +12,60 @@
 //! | `handle.rs` | the handle through which services and tasks reach the store's components |
 //! | `startup/` | data directories, static bootstrap, and retries during start-up |
 //! | `supervision/` | fatal-error detection, self-restart and graceful shutdown |
-//! | `net/` | addresses, host names, peer liveness and calls between stores |
+//! | `net/` | advertised addresses, host names and calls between stores |
 //! | `membership/` | joins, membership changes and leader balancing |
 //! | `replicas/` | opens, reopens, compares, repairs and destroys this store's replicas |
 //! | `placement/` | zones, drains, lost stores and their replacement |
 //! | `maintenance/` | decides whether a store may stop, and grants the permit |
-//! | `diagnosis/` | derives problems from health reports |
 //! | `recovery/` | recovery from quorum loss, in a running cluster or on the directories of stopped stores |
 //! | `access.rs` | puts changes of access into force |
 //! | `upgrade.rs` | finalizes an upgrade |
 //! | `consensus.rs` | adapts the node to the consensus interface of the etcd services |
 //! | `registry.rs` | proposes registry changes to the meta group |
-//! | `restorable.rs` | derives the restorable time from the stores' confirmed uploads |
-//! | `operator_token.rs` | operators' login tokens |
-//! | `ids.rs`, `random.rs` | matches the ids that users type; generates random ids |
-//! | `work_kind.rs` | the kinds of operations in progress |
-//! | `process/` | the binary's version, exit codes, and the escaping of text for terminals |
 
 mod access;
 mod consensus;
-pub mod diagnosis;
 mod handle;
-mod ids;
-#[doc(hidden)]
-pub mod internal;
-#[doc(hidden)]
 pub mod maintenance;
 mod membership;
 mod net;
-mod operator_token;
 pub mod placement;
-mod process;
-mod random;
 pub mod recovery;
 mod registry;
 mod replicas;
-mod restorable;
-#[doc(hidden)]
 pub mod runtime;
 mod startup;
 mod supervision;
-mod timeline;
-#[doc(hidden)]
 pub mod upgrade;
-mod work_kind;
 
 pub use consensus::{NodeConsensus, Schemes};
 pub use handle::{Components, StoreHandle};
-pub use ids::is_id;
+pub use membership::changes::{RemovalError, begin_removal, removal_wait, wait_until};
 pub use membership::driver::{Members, is_settled, observed};
 pub use membership::join::request_join_with_token;
 pub use membership::join::{
     Granted, JoinAttempt, JoinAudit, JoinNote, JoinRules, MembershipService, Peer, UnannouncedJoins,
     establish, request_join,
 };
-pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
 pub use net::address_book::{AddressBook, alternate_addresses};
 pub use net::advertise::advertised_address;
 pub use net::hosts;
-pub use operator_token::OperatorToken;
-#[doc(inline)]
-pub use pontoon_platform::internal::now_ms;
-pub use process::build_info::BuildInfo;
-pub use process::error::{UsageError, exit_code, one_line};
-pub use process::escape::{escape_unprintable, is_unprintable};
-pub use random::{random_entry_id, random_id, random_u64};
+pub use placement::fitness::{Unfit, unfitness};
+pub use placement::rejoin::begin_through as begin_rejoin_through;
+pub use recovery::online::{begin_recovery, plan_recovery};
+pub use registry::{catch_up, change_access, change_batch, change_control, record_positions};
 pub use registry::{change_registry, change_restores};
 pub use replicas::compare::ReplicasService;
 pub use replicas::directory::KeyspaceDirectory;
 pub use replicas::dormant;
+pub use replicas::purges::local_purges;
 pub use replicas::reconcile::{Followed, Reconciler};
 pub use replicas::reopen_backoff::ReopenBackoff;
-#[doc(hidden)]
 pub use replicas::repair::Repairer;
+pub use startup::losses::{Loss, Verdict};
 pub use startup::lost_log;
 pub use startup::retry::{StartupRetry, is_transient_bind_error};
+pub use startup::stopped::verdict;
 pub use startup::{data_dir, identity, privacy, states};
+pub use supervision::starts::{Running, Starts};
 pub use supervision::{fatal_errors, restart, shutdown, systemd};

@@ -1,4 +1,4 @@
-//! The runtime side of placement and self-healing. The planner itself is pure: `pontoon_node::meta::plan_rebuilding`.
+//! The runtime side of placement and self-healing. The planner itself is pure: `pontoon_registry::plan_rebuilding`.
 //!
 //! | file | job |
 //! |---|---|
@@ -18,4 +18,4 @@ mod site;
 
 pub use catch_up::{CatchUp, forwards_probed_calls, probed_group};
 pub use downtime::Downtime;
-pub use site::{SiteReporter, nearly_full_below};
+pub use site::SiteReporter;

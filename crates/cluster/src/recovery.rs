@@ -1,4 +1,4 @@
-//! Recovery from the permanent loss of a quorum. The algorithm is in `pontoon_node::recovery`.
+//! Recovery from the permanent loss of a quorum. The algorithm is in `pontoon_node::internal::recovery`.
 //!
 //! While the registry has a quorum, the running cluster recovers its other groups through the admin API. Otherwise
 //! [`Plan::new`] reads the data directories of the stopped survivors, and [`Plan::apply`] writes the new configurations into

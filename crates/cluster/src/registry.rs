@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use pontoon_node::meta::internal::{AccessCommand, Batch, RecordPositions};
-use pontoon_node::meta::{ControlCommand, META_GROUP, MetaReply, RestoreCommand};
-pub use pontoon_node::mover::change_registry;
+pub use pontoon_node::internal::mover::change_registry;
 use pontoon_node::{Bytes, Node, ProposeError};
+use pontoon_registry::internal::{AccessCommand, Batch, RecordPositions};
+use pontoon_registry::{ControlCommand, META_GROUP, MetaReply, RestoreCommand};
 use prost::Message as _;
 
 /// The timeout for catching up with the registry: long enough for an election, and shorter than a client's timeout.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_node::meta::{ClusterVersion, ControlCommand, META_GROUP, Registry, StoreState};
-use pontoon_node::{Lacking, Node, ProposeError};
+use pontoon_node::internal::Lacking;
+use pontoon_node::{Node, ProposeError};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
+use pontoon_registry::{ClusterVersion, ControlCommand, META_GROUP, Registry, StoreState};
 use pontoon_transport::internal::require_release;
 use tokio::sync::watch;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use pontoon_gateway::Caller as Operator;
-use pontoon_node::meta::OperatorRole;
+use pontoon_registry::OperatorRole;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -81,7 +81,7 @@ impl<T: Clone + Send + 'static> Jobs<T> {
     where
         F: Future<Output = Result<T, ApiError>>,
     {
-        let id = pontoon_cluster::random_id().map_err(|error| Status::internal(error.to_string()))?;
+        let id = pontoon_common::random_id().map_err(|error| Status::internal(error.to_string()))?;
         let mut jobs = self.lock();
         if jobs.iter().filter(|job| job.finished.is_none()).count() >= running_max {
             let message = "this store is busy with other restores or rewinds; try again later, or use another store's console";

@@ -15,9 +15,9 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use pontoon_bucket::Bucket;
 use pontoon_gateway::{Caller as Operator, Relay, StoreDialer};
-use pontoon_node::meta::{OperatorRole, Registry};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::{OperatorRole, Registry};
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_platform::internal::raise_open_files_limit;
 use pontoon_tls::ConnectionLimit;
 

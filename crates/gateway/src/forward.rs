@@ -34,12 +34,11 @@ use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Request, Response};
 use pontoon_cluster::StoreHandle;
 use pontoon_cluster::dormant;
-use pontoon_http2::internal::EncodedHead;
+use pontoon_http2::EncodedHead;
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, with_name};
 use pontoon_kv::{FastPathResponse, outcome};
-use pontoon_node::Need;
 use pontoon_node::internal::{
-    Candidate, Condition, has_stopped_rpc, health_changes, is_alert, ranked_stores, replica_health,
+    Candidate, Condition, Need, has_stopped_rpc, health_changes, is_alert, ranked_stores, replica_health,
 };
 use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::{GroupId, StoreId};

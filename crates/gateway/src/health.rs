@@ -163,7 +163,6 @@ impl MetricsPage {
     }
 
     /// Returns whether `/readyz` succeeds.
-    #[doc(hidden)]
     pub async fn is_ready(&self) -> bool {
         self.get("/readyz").await.status().is_success()
     }

@@ -19,8 +19,6 @@ mod admission;
 pub mod files;
 mod forward;
 pub mod health;
-#[doc(hidden)]
-pub mod internal;
 mod json;
 mod listener;
 mod protocol;
@@ -30,6 +28,7 @@ mod tenancy;
 mod tls;
 
 pub use access::audit::{Audited, Auditor, Record};
+pub use access::audit_log::timeline::Timeline;
 pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
 pub use access::callers::Caller;
 pub use access::default_keyspace::DefaultKeyspace;
@@ -37,9 +36,9 @@ pub use access::exposure::{ExposedPorts, Exposure};
 pub use access::without_admin::WithoutAdmin;
 pub use forward::channels::StoreChannel;
 pub use forward::relay::Relay;
-#[doc(hidden)]
 pub use json::fuzzing::exercise as exercise_json;
 pub use listener::connections::serve_peers;
+pub use listener::open_connections::{ClientConnections, ShedAmount};
 pub use listener::server::{
     CONSOLE_PROXY_HEADER, ClientServer, ClientServices, ClientSettings, InternalKv, Listener, ListenerConfig,
 };
@@ -48,5 +47,6 @@ pub use listener::tunnels::Tunnels;
 pub use telemetry::latency::{Effect, Method, RequestTimes};
 pub use telemetry::recent;
 pub use telemetry::traces::Traces;
+pub use tenancy::costs::recent_costs;
 pub use tenancy::{FairQueue, TenantCall, TenantWork};
 pub use tls::{StoreDialer, Tls, TlsConfig, TlsFiles};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use http::Extensions;
-use pontoon_kv::FailureCause;
+use pontoon_proto::FailureCause;
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::{ConnectionInfo, Sha256};
 

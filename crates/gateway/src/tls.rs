@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pontoon_cluster::{UsageError, one_line};
+use pontoon_common::{UsageError, one_line};
 use pontoon_kv::outcome;
 use pontoon_tls::{Certificate, ClientTls, Reloader, ServerTls, TlsError, TlsPolicy};
 use pontoon_transport::Transport;

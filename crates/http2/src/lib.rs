@@ -62,14 +62,8 @@ mod session;
 mod stream;
 
 pub use budget::{Budget, FixedBudget};
+pub use client::{Allowance, CallError, Client, EncodedHead, NARROW_WINDOW_BYTES, Reply, WIDE_WINDOW_BYTES};
 pub use connection::{Call, Ended, Handler, Request, serve};
 pub use frame::PREFACE;
 pub use rules::Rules;
 pub use stream::{Answer, BrokenOff, Incoming};
-
-/// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
-pub mod internal {
-    pub use crate::client::{
-        Allowance, CallError, Client, EncodedHead, NARROW_WINDOW_BYTES, Reply, WIDE_WINDOW_BYTES,
-    };
-}

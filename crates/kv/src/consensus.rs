@@ -4,18 +4,18 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_node::error::{ProposeError, ReadError};
-use pontoon_node::meta::internal::NameFloor;
+use pontoon_node::{ProposeError, ReadError};
 use pontoon_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
+use pontoon_registry::internal::NameFloor;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
-use crate::cause::FailureCause;
 use crate::error::outcome;
+use pontoon_proto::FailureCause;
 
 /// The client-visible status of a group's replica on this store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

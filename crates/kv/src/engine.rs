@@ -157,8 +157,8 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error. The call may be retried.
-    #[doc(hidden)]
-    pub fn quarantine(dir: &Path) -> Result<(), StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn quarantine(dir: &Path) -> Result<(), StoreError> {
         Ok(quarantine::move_files(dir)?)
     }
 
@@ -168,15 +168,15 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error.
-    #[doc(hidden)]
-    pub fn clear_suspect_marker(dir: &Path) -> Result<bool, StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn clear_suspect_marker(dir: &Path) -> Result<bool, StoreError> {
         Ok(quarantine::clear_marker(dir)?)
     }
 
     /// Whether the engine has damaged data that is not repaired yet.
     #[must_use]
-    #[doc(hidden)]
-    pub fn is_suspect(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_suspect(&self) -> bool {
         self.damage().remains() || self.tables().db.has_suspects()
     }
 
@@ -188,8 +188,8 @@ impl Engine {
 
     /// Whether quarantined files of a damaged engine exist.
     #[must_use]
-    #[doc(hidden)]
-    pub fn has_quarantined_files(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn has_quarantined_files(&self) -> bool {
         quarantine::is_kept(&self.tables().dir)
     }
 
@@ -197,8 +197,8 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error.
-    #[doc(hidden)]
-    pub fn delete_quarantined_files(&self) -> Result<(), StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn delete_quarantined_files(&self) -> Result<(), StoreError> {
         Ok(quarantine::delete(&self.tables().dir)?)
     }
 
@@ -214,8 +214,8 @@ impl Engine {
     ///
     /// # Errors
     /// As [`destroy_keyspace`](Self::destroy_keyspace).
-    #[doc(hidden)]
-    pub fn destroy_keyspaces(&self, groups: &[GroupId]) -> Result<(), MachineError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn destroy_keyspaces(&self, groups: &[GroupId]) -> Result<(), MachineError> {
         let meant: BTreeSet<_> = groups.iter().copied().collect();
         let destroy = || {
             let tables = self.tables();
@@ -254,8 +254,8 @@ impl Engine {
     ///
     /// # Errors
     /// The database has failed, or its disk is full.
-    #[doc(hidden)]
-    pub fn checkpoint(&self) -> Result<(), StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn checkpoint(&self) -> Result<(), StoreError> {
         self.tables().db.persist()
     }
 
@@ -297,15 +297,15 @@ impl Engine {
     ///
     /// # Errors
     /// The engine fails.
-    #[doc(hidden)]
-    pub fn disk_bytes(&self) -> Result<u64, StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn disk_bytes(&self) -> Result<u64, StoreError> {
         Ok(self.disk_usage().physical_bytes)
     }
 
     /// Returns the pools of response memory, for metrics.
-    #[doc(hidden)]
     #[must_use]
-    pub fn pools(&self) -> [Arc<Pool>; 3] {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn pools(&self) -> [Arc<Pool>; 3] {
         self.tables().answers.pools()
     }
 
@@ -317,8 +317,8 @@ impl Engine {
 
     /// Reports the engine's free disk space to the Raft log store from now on, so that
     /// [`space`](pontoon_storage::LogStore::space) also reflects the engine's needs.
-    #[doc(hidden)]
-    pub fn report_space_to(&self, report: SpaceReport) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn report_space_to(&self, report: SpaceReport) {
         self.tables().db.report_space_to(report);
     }
 
@@ -326,29 +326,29 @@ impl Engine {
     ///
     /// # Panics
     /// If it was called before.
-    #[doc(hidden)]
-    pub fn share_background(&self, budget: BackgroundBudget) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn share_background(&self, budget: BackgroundBudget) {
         self.tables().db.share_background(budget);
     }
 
     /// Counts the periodic progress notifications that were skipped under overload.
-    #[doc(hidden)]
     #[must_use]
-    pub fn skipped_progress(&self) -> &std::sync::atomic::AtomicU64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn skipped_progress(&self) -> &std::sync::atomic::AtomicU64 {
         &self.tables().skipped_progress
     }
 
     /// The memory of changed pages that are not yet checkpointed. It rises and falls with each checkpoint.
     #[must_use]
-    #[doc(hidden)]
-    pub fn write_buffer_bytes(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn write_buffer_bytes(&self) -> u64 {
         self.tables().db.dirty_bytes()
     }
 
     /// Bytes of memory in the page cache.
     #[must_use]
-    #[doc(hidden)]
-    pub fn cached_bytes(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn cached_bytes(&self) -> u64 {
         self.tables().db.cached_bytes()
     }
 
@@ -359,9 +359,9 @@ impl Engine {
     }
 
     /// The accounts of the keyspaces and logs.
-    #[doc(hidden)]
     #[must_use]
-    pub fn accounts(&self) -> &Arc<crate::accounts::Accounts> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn accounts(&self) -> &Arc<crate::accounts::Accounts> {
         &self.tables().accounts
     }
 

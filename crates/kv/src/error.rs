@@ -7,7 +7,7 @@ use pontoon_proto::metadata::{FENCED, NOT_SERVED};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use crate::cause::FailureCause;
+use pontoon_proto::FailureCause;
 
 /// The values of the metadata `pontoon-outcome`, which says what a failed attempt did. Clients use it to decide whether
 /// to retry.
@@ -15,7 +15,7 @@ pub mod outcome {
     use tonic::Status;
     use tonic::metadata::MetadataValue;
 
-    use crate::cause::FailureCause;
+    use pontoon_proto::FailureCause;
 
     pub use pontoon_proto::metadata::{OUTCOME as METADATA, RETRY_AFTER};
 
@@ -48,9 +48,9 @@ pub mod outcome {
     }
 
     /// etcd's error for a keyspace without a leader.
-    #[doc(hidden)]
     #[must_use]
-    pub fn no_leader() -> Status {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn no_leader() -> Status {
         FailureCause::NoLeader.mark(Status::unavailable("etcdserver: no leader"))
     }
 
@@ -68,9 +68,9 @@ pub mod outcome {
     }
 
     /// The error for a fault of the store, which the store logs.
-    #[doc(hidden)]
     #[must_use]
-    pub fn internal(message: impl Into<String>) -> Status {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn internal(message: impl Into<String>) -> Status {
         FailureCause::Internal.mark(Status::internal(message))
     }
 }
@@ -493,5 +493,43 @@ impl Fault {
                 None => Status::unavailable(format!("etcdserver: server stopped: {e}")),
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod cause_tests {
+    use crate::{EtcdError, keyspace, outcome};
+    use pontoon_proto::FailureCause::{self, *};
+
+    #[test]
+    fn errors_have_their_causes_and_normal_ones_have_none() {
+        for (error, cause) in [
+            (EtcdError::NoSpace, Some(Quota)),
+            (EtcdError::RequestTooLarge, Some(TooLarge)),
+            (EtcdError::TooManyOps, Some(TooLarge)),
+            (EtcdError::AnswerTooLarge, Some(TooLarge)),
+            (EtcdError::TooManyLeases, Some(KeyspaceLimit)),
+            (EtcdError::AuthFailed, Some(Login)),
+            (EtcdError::UserEmpty, Some(Login)),
+            (EtcdError::InvalidAuthToken, Some(Login)),
+            (EtcdError::PermissionDenied, Some(Denied)),
+            (EtcdError::Restoring, Some(Unavailable)),
+            (EtcdError::Corrupt, Some(Internal)),
+            (EtcdError::Compacted, None),
+            (EtcdError::LeaseNotFound, None),
+            (EtcdError::AuthNotEnabled, None),
+        ] {
+            assert_eq!(FailureCause::of(&error.status()), cause, "{error:?}");
+        }
+        assert_eq!(FailureCause::of(&outcome::too_many_requests()), Some(Overload));
+        assert_eq!(FailureCause::of(&tonic::Status::internal("Missing request message.")), None);
+    }
+
+    #[test]
+    fn a_cause_survives_forwarding_and_ignores_the_message() {
+        let sent = keyspace::unknown("no space on the file system").into_http::<()>();
+        let received = tonic::Status::from_header_map(sent.headers()).expect("a status");
+        assert_eq!(FailureCause::of(&received), Some(Denied));
+        assert!(FailureCause::ALL.iter().all(|cause| FailureCause::named(cause.name()) == *cause));
     }
 }

@@ -23,9 +23,9 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::cause::FailureCause;
 use crate::error::outcome;
 use crate::mvcc::state::Keyspace;
+use pontoon_proto::FailureCause;
 
 /// The keyspace of requests that select none.
 pub const DEFAULT_KEYSPACE: &str = "default";

@@ -63,13 +63,14 @@
 //! # Differences from etcd
 //! Keys are limited to 32 KiB.
 
+// Without the feature, the server's hooks are private and have no caller.
+#![cfg_attr(not(feature = "internals"), allow(dead_code, unreachable_pub, unused_imports))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod access;
 mod accounts;
 pub mod archive;
 mod auth;
-mod cause;
 mod check;
 mod command;
 pub mod consensus;
@@ -86,6 +87,7 @@ mod maintenance;
 mod mvcc;
 mod nesting;
 mod ownership;
+#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod pending;
 mod salvage;
@@ -95,6 +97,7 @@ mod snapshot_file;
 use pontoon_btree::internal as db;
 
 /// The engine's part in finding and repairing damage, for `pontoon-cluster` and the command line. Not a stable interface.
+#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod repair {
     pub use crate::engine::damage::{Damage, DamagedState, ScrubCursor, ScrubPass};
@@ -103,6 +106,7 @@ pub mod repair {
 }
 
 /// Items for Pontoon's own crates. They are not offered to users, and may change in any release.
+#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internal {
     /// The commands of replicated logs, and the format of their backups.
@@ -127,7 +131,6 @@ pub mod internal {
     pub use crate::services::lists::list_padding;
 }
 
-pub use cause::FailureCause;
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};
 pub use engine::Engine;
@@ -153,6 +156,7 @@ pub use mvcc::state::{Keyspace, KvHash, LimitState, Limited, QuotaPermit, ReadFa
 pub use pontoon_btree::DiskUsage;
 #[doc(inline)]
 pub use pontoon_platform::internal::sharing::pool::PoolUsage;
+#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub use pontoon_platform::internal::sharing::pool::{Permit as PoolPermit, Pool};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};

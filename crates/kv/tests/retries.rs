@@ -3,7 +3,7 @@
 use crate::support;
 
 use pontoon_kv::{IdempotencyKey, outcome};
-use pontoon_node::error::{ProposeError, StopReason};
+use pontoon_node::{ProposeError, StopReason};
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;

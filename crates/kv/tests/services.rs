@@ -3,7 +3,7 @@
 use crate::support;
 
 use pontoon_kv::EtcdError;
-use pontoon_node::error::{ProposeError, ReadError, StopReason};
+use pontoon_node::{ProposeError, ReadError, StopReason};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;

@@ -8,13 +8,26 @@ use crate::node::Node;
 
 pub use pontoon_transport::internal::Contact;
 
+pub use crate::dormant::Need;
 pub use crate::elections::placement::{place_leaders, reported_leads, why_it_leads};
+pub use crate::failure::crash_points::{CrashPoint, DriverStep, UnknownCrashPoint};
+pub use crate::failure::{FailureTest, Failures, FailuresForbidden, Injection, UnknownFailureTest};
+pub use crate::flow::FlowView;
+pub use crate::meta::RegistryMachine;
+pub use crate::monitoring::activity::ChangedGroups;
+pub use crate::monitoring::lags::Lag;
+pub use crate::monitoring::log_digest::LogDigest;
+pub use crate::monitoring::rejections::overload_rejections;
 pub use crate::node::oldest_version::finalize_oldest_version;
-pub use crate::peers::health::{HANGING_DISK_WAIT, StoreHealth, test_disk};
+pub use crate::node::{Load, Opening};
+pub use crate::peers::features::Lacking;
+pub use crate::peers::health::{StoreHealth, test_disk};
 pub use crate::peers::liveness::{alive_stores, connected_peers, peers_where};
 pub use crate::peers::outages::report_outages;
 pub use crate::peers::ranking::{Candidate, is_outdone, ranked_stores};
 pub use crate::peers::replicas::{Condition, ReplicaHealth};
+pub use crate::repair::log_damage::{LogDamage, LogScrub};
+pub use crate::store::Observer;
 pub use crate::store::sample_query;
 pub use crate::unknown_command::UnknownCommand;
 
@@ -24,7 +37,7 @@ pub mod recovery {
         DirectoryPlan, RecoveryError, ReplayedRegistry, Survivor, no_such_store,
     };
     pub use crate::recovery::running::{decision, forcing_write, is_due_in, left_in, outcome};
-    pub use crate::recovery::{Remains, fate};
+    pub use crate::recovery::*;
 
     /// Writes the registry's checkpoint, if it lacks an applied change.
     pub async fn checkpoint_registry(node: &crate::Node) {
@@ -68,4 +81,19 @@ pub fn has_stopped_rpc(node: &Node) -> bool {
 pub fn health_changes(node: &Node, store: StoreId) -> watch::Receiver<()> {
     let alerts = node.alerts();
     if store == node.store() { alerts.here.subscribe() } else { alerts.elsewhere.subscribe() }
+}
+
+/// Moves replicas: makes each group's Raft configuration match the registry.
+pub mod mover {
+    pub use crate::mover::*;
+}
+
+/// Removes the bytes of permanently deleted groups from this store's files, and tells which groups may still be in them.
+pub mod purge {
+    pub use crate::purge::*;
+}
+
+/// The reconciler: opens the replicas that the registry places on this store, and destroys those that it has removed.
+pub mod reconcile {
+    pub use crate::reconcile::*;
 }

@@ -49,6 +49,8 @@
 //! - `serde`: `TypedState`, `TypedCommands` and `TypedHandle`.
 //! - `prometheus`: `Store::register_metrics`.
 
+// Without the feature, the server's hooks are private and have no caller.
+#![cfg_attr(not(feature = "internals"), allow(dead_code, unreachable_pub, unused_imports))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // Internals, for contributors.
@@ -96,39 +98,32 @@
 
 mod apply;
 mod clock;
-#[doc(hidden)]
-pub mod config;
+mod config;
 mod dormant;
 mod elections;
-#[doc(hidden)]
-pub mod error;
+mod error;
 mod failure;
 mod flow;
 mod group_host;
+#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internal;
 pub mod lineage;
-#[doc(hidden)]
-pub mod meta;
+mod meta;
 mod monitoring;
-#[doc(hidden)]
-pub mod mover;
+mod mover;
 mod node;
 mod peers;
-#[doc(hidden)]
-pub mod purge;
-#[doc(hidden)]
-pub mod reconcile;
-#[doc(hidden)]
-pub mod recovery;
+mod purge;
+mod reconcile;
+mod recovery;
 mod repair;
 mod requests;
 mod retention;
 mod shard;
 mod shared;
 pub mod state_machine;
-#[doc(hidden)]
-pub mod status;
+mod status;
 mod store;
 mod unknown_command;
 
@@ -141,14 +136,10 @@ pub use error::{
 };
 pub use lineage::create_lineage;
 pub use node::Node;
-#[doc(hidden)]
-pub use repair::log_damage::{LogDamage, LogScrub};
 pub use requests::work_class::with_class;
 pub use state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
 #[doc(inline)]
 pub use status::GroupStatus;
-#[doc(hidden)]
-pub use store::Observer;
 pub use store::{
     COMMAND_BYTES_MAX, ClusterError, CommandError, GroupHandle, MemoryState, RecoveredGroup, Recovery,
     Replica, ReplicaStatus, RequestId, StateType, Store, StoreBuilder, StoreError, StoreStatus,
@@ -157,26 +148,6 @@ pub use store::{
 pub use store::{TypedCommands, TypedHandle, TypedState};
 
 // Items for Pontoon's server. They stay supported, but an application does not need them.
-#[doc(hidden)]
-pub use dormant::Need;
-#[doc(hidden)]
-pub use failure::crash_points::{CrashPoint, DriverStep, UnknownCrashPoint};
-#[doc(hidden)]
-pub use failure::{FailureTest, Failures, FailuresForbidden, Injection, UnknownFailureTest};
-#[doc(hidden)]
-pub use flow::FlowView;
-#[doc(hidden)]
-pub use monitoring::activity::ChangedGroups;
-#[doc(hidden)]
-pub use monitoring::lags::Lag;
-#[doc(hidden)]
-pub use monitoring::log_digest::LogDigest;
-#[doc(hidden)]
-pub use monitoring::rejections::overload_rejections;
-#[doc(hidden)]
-pub use node::{Load, Opening};
-#[doc(hidden)]
-pub use peers::features::Lacking;
 
 // Types and crates that appear in this crate's API, so that an application needs no other Pontoon dependency.
 pub use bytes::Bytes;

@@ -7,4 +7,4 @@ mod checkpoint;
 pub(crate) mod machine;
 
 pub use machine::RegistryMachine;
-pub use pontoon_registry::*;
+pub(crate) use pontoon_registry::*;

@@ -162,8 +162,8 @@ impl Node {
     ///
     /// # Errors
     /// The upgrade to that version is not finalized.
-    #[doc(hidden)]
-    pub fn require(&self, registry: &Registry, version: ClusterVersion) -> Result<(), Lacking> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn require(&self, registry: &Registry, version: ClusterVersion) -> Result<(), Lacking> {
         if registry.version() >= version {
             return Ok(());
         }
@@ -178,8 +178,8 @@ impl Node {
     ///
     /// # Errors
     /// A store lacks a feature, or its features are unknown.
-    #[doc(hidden)]
-    pub fn all_know(&self, registry: &Registry, features: u64) -> Result<(), Lacking> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn all_know(&self, registry: &Registry, features: u64) -> Result<(), Lacking> {
         self.inner.features.all_know(self.store(), registry, features)
     }
 
@@ -283,16 +283,16 @@ impl Node {
 
     /// Returns the number of requests in flight.
     #[must_use]
-    #[doc(hidden)]
-    pub fn load(&self) -> Load {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn load(&self) -> Load {
         let (proposals, proposal_bytes) = self.inner.proposals.held();
         Load { proposals, proposal_bytes, reads: self.inner.reads.held().0 }
     }
 
     /// Returns the name, the use and the current limit of each budget of requests in flight.
     #[must_use]
-    #[doc(hidden)]
-    pub fn request_usages(&self) -> [(&'static str, (usize, usize)); 3] {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn request_usages(&self) -> [(&'static str, (usize, usize)); 3] {
         let ([commands, bytes], [reads, _]) = (self.inner.proposals.usages(), self.inner.reads.usages());
         [("waiting commands", commands), ("bytes of waiting commands", bytes), ("waiting reads", reads)]
     }
@@ -305,8 +305,8 @@ impl Node {
     /// yet. Until a group has, its replica here does not count towards quorums. [`Node::group_status`] reports this
     /// per group.
     #[must_use]
-    #[doc(hidden)]
-    pub fn in_doubt(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn in_doubt(&self) -> bool {
         self.inner.doubts.in_doubt()
     }
 
@@ -357,8 +357,13 @@ impl Node {
     ///
     /// # Errors
     /// As `propose`. Also returns `Overloaded` if flow control does not admit the command in time.
-    #[doc(hidden)]
-    pub async fn propose_as(&self, group: GroupId, class: Class, data: Bytes) -> Result<Bytes, ProposeError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn propose_as(
+        &self,
+        group: GroupId,
+        class: Class,
+        data: Bytes,
+    ) -> Result<Bytes, ProposeError> {
         self.submit(group, class, None, data).await.map_err(|error| match error {
             ProposeIfError::Propose(error) => error,
             // Only a faulty leader says this about a command without a prerequisite.
@@ -518,8 +523,8 @@ impl Node {
 
     /// Advertises a huge number of led groups from now on, so that peers offer this store no leadership. Peers of every release
     /// understand that number.
-    #[doc(hidden)]
-    pub fn advertise_stopping(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn advertise_stopping(&self) {
         self.inner.leads.store(LEADS_WHILE_STOPPING, Ordering::Relaxed);
     }
 
@@ -533,8 +538,8 @@ impl Node {
     /// Returns the number of successful regular client commands since the start, and their total latency in
     /// microseconds.
     #[must_use]
-    #[doc(hidden)]
-    pub fn write_latency_totals(&self) -> (u64, u64) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn write_latency_totals(&self) -> (u64, u64) {
         self.inner.flow.answered()
     }
 
@@ -573,8 +578,8 @@ impl Node {
     /// Returns the groups whose replicas here have lost their state and not fetched it again yet. These replicas
     /// serve no requests, but their logs still count towards quorums.
     #[must_use]
-    #[doc(hidden)]
-    pub fn lost_states(&self) -> Vec<GroupId> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn lost_states(&self) -> Vec<GroupId> {
         let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
         let mut lost: Vec<_> =
             groups.values().filter(|group| group.is_lost()).map(|group| group.id).collect();
@@ -590,36 +595,36 @@ impl Node {
 
     /// Returns the current flow-control state: the tokens and the waiting groups of each destination store.
     #[must_use]
-    #[doc(hidden)]
-    pub fn flow(&self) -> FlowView {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn flow(&self) -> FlowView {
         self.inner.flow.view()
     }
 
     /// Returns the name of each limiter, and the commands or reads that it has rejected as `Overloaded` on this store.
-    #[doc(hidden)]
-    pub fn rejections(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn rejections(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.inner.flow.rejections.by_name()
     }
 
     /// Changes at run time which classes of work are subject to flow control.
-    #[doc(hidden)]
-    pub fn set_flow_mode(&self, mode: pontoon_flow::Mode) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_flow_mode(&self, mode: pontoon_flow::Mode) {
         self.inner.flow.set_mode(mode);
         self.send_to_all_shards(|| Input::FlowSwitched);
     }
 
     /// Changes the limits of the flow-control token pools at run time. Values are clamped to their valid
     /// range.
-    #[doc(hidden)]
-    pub fn set_flow_limits(&self, limits: pontoon_flow::Limits) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_flow_limits(&self, limits: pontoon_flow::Limits) {
         self.inner.flow.set_limits(limits);
         self.send_to_all_shards(|| Input::FlowSwitched);
     }
 
     /// Returns this process's failure injection state.
     #[must_use]
-    #[doc(hidden)]
-    pub fn failures(&self) -> &Failures {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn failures(&self) -> &Failures {
         &self.inner.failures
     }
 
@@ -627,8 +632,8 @@ impl Node {
     ///
     /// # Errors
     /// Failure injection is not enabled in this process.
-    #[doc(hidden)]
-    pub fn failure_test(&self, test: Option<Injection>) -> Result<(), FailuresForbidden> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn failure_test(&self, test: Option<Injection>) -> Result<(), FailuresForbidden> {
         self.inner.failures.arm(test)?;
         tracing::warn!(
             test = test.map_or_else(|| "clear".to_owned(), |test| test.to_string()),

@@ -15,7 +15,8 @@ use futures_util::future::join;
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, ReplicaId};
-use pontoon_storage::{ErasureStatus, LogStore, NoteError};
+use pontoon_storage::internal::ErasureStatus;
+use pontoon_storage::{LogStore, NoteError};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -31,9 +31,8 @@ use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMeta, StoreId, Term, Ticket};
 use pontoon_raft_core::{GroupMap, ServerChangeDone, ServerChangeError, ServerPhase};
 use pontoon_storage::LogStore;
-use pontoon_transport::{
-    ProposalReply, ReceivePermit, RelayedProposal, ReplicaCheck, Report, StateWanted, Transport,
-};
+use pontoon_transport::internal::ReplicaCheck;
+use pontoon_transport::{ProposalReply, ReceivePermit, RelayedProposal, Report, StateWanted, Transport};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{broadcast, oneshot};
 

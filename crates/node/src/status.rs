@@ -3,8 +3,7 @@
 use pontoon_raft_core::status::Status as CoreStatus;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
-pub use crate::group_host::Election;
-use crate::group_host::GroupHost;
+use crate::group_host::{Election, GroupHost};
 
 /// The status of one group's replica on this store at one point in time.
 #[derive(Clone, Debug)]

@@ -58,7 +58,6 @@ pub use handle::{GroupHandle, sample_query};
 pub use memory::MemoryState;
 pub use recover::{RecoveredGroup, Recovery};
 pub use replica::{COMMAND_BYTES_MAX, Replica};
-#[doc(hidden)]
 pub use sessions::Observer;
 pub use state_type::StateType;
 pub use status::{ReplicaStatus, StoreStatus};

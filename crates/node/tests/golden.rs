@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_node::meta::{ClusterVersion, Registry, RegistryMachine};
+use pontoon_node::internal::RegistryMachine;
 use pontoon_node::{Bytes, MemoryState, RequestId, Store, StoreId};
+use pontoon_registry::{ClusterVersion, Registry};
 use tokio::net::TcpListener;
 
 const GROUP: &str = "counts";

@@ -3,11 +3,12 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use pontoon_node::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord};
+use pontoon_node::internal::{LogScrub, RegistryMachine};
 use pontoon_node::{
-    Committed, GroupId, LogIndex, LogScrub, MachineError, Node, ReplicaId, SnapshotReader, SnapshotSink,
-    StateMachine, StoreId,
+    Committed, GroupId, LogIndex, MachineError, Node, ReplicaId, SnapshotReader, SnapshotSink, StateMachine,
+    StoreId,
 };
+use pontoon_registry::{META_GROUP, Registry, StoreRecord};
 use pontoon_storage::disk::Disk as _;
 
 use crate::support::{self, Cluster, GROUP, until};

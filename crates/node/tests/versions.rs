@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use pontoon_node::meta::ClusterVersion;
 use pontoon_node::{ClusterError, MemoryState, StateType, Store, StoreBuilder, StoreError, StoreId};
+use pontoon_registry::ClusterVersion;
 
 use crate::golden::stored_version;
 use crate::managed::{address, builder, in_time, start};

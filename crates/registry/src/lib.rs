@@ -1,6 +1,6 @@
 //! The registry of stores and groups, and the commands that change it. It is deterministic and does no I/O.
 //!
-//! `pontoon-node` replicates it in the meta group (group 0), and re-exports this crate as `pontoon_node::meta`.
+//! `pontoon-node` replicates it in the meta group (group 0), and re-exports this crate as `pontoon_registry`.
 
 mod access;
 mod access_changes;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_cli::units::Retained;
-use pontoon_cluster::{ClientListener, Endpoint, HostPort, NamedAddress, UsageError};
+use pontoon_common::{ClientListener, Endpoint, HostPort, NamedAddress, UsageError};
 use pontoon_gateway::{AuditLines, TlsConfig};
 use pontoon_kv::{Limits, Retention};
-use pontoon_node::Failures;
+use pontoon_node::internal::Failures;
 use pontoon_tls::TlsPolicy;
 
 pub(crate) use self::args::ServeArgs;

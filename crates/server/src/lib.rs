@@ -12,7 +12,8 @@
 use std::process::ExitCode;
 
 use pontoon_cli::{Cli, outlet, telemetry};
-use pontoon_cluster::{BuildInfo, exit_code, one_line, privacy};
+use pontoon_cluster::privacy;
+use pontoon_common::{BuildInfo, exit_code, one_line};
 
 mod compose;
 mod config;

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use pontoon_cli::outlet;
-use pontoon_cluster::{UsageError, fatal_errors, restart};
-use pontoon_node::Injection;
+use pontoon_cluster::{fatal_errors, restart};
+use pontoon_common::UsageError;
+use pontoon_node::internal::Injection;
 use rustix::process::Signal;
 
 use crate::compose;

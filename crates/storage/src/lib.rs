@@ -111,7 +111,9 @@
 //! [`Stats::pending_bytes`]). It does not store state machines or their snapshots. It does not restore
 //! lost data: a replica that lost acknowledged data is rebuilt from its peers.
 
-#[doc(hidden)]
+// Without the feature, the server's hooks are private and have no caller.
+#![cfg_attr(not(feature = "internals"), allow(dead_code, unreachable_pub, unused_imports))]
+
 mod batch;
 pub mod check;
 mod checkpoint;
@@ -124,6 +126,7 @@ pub mod disk;
 mod erasure;
 mod error;
 mod index;
+#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internal;
 mod journal;
@@ -144,8 +147,6 @@ mod stats;
 pub use batch::{Batch, BatchSeq, GroupState, GroupWrite};
 pub use config::Options;
 pub use damage::Damage;
-#[doc(hidden)]
-pub use erasure::ErasureStatus;
 pub use error::{InitializeError, NoteError, OpenError, StoreFailed};
 pub use log_store::{GroupLog, LogStore};
 pub use metadata::header::Header;

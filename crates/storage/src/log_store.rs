@@ -166,8 +166,8 @@ impl LogStore {
 
     /// Like [`submit`](Self::submit), but while such batches cause more than 400 syncs a second, each waits up to
     /// 2.5 ms for others to share its sync. Any other batch ends the wait.
-    #[doc(hidden)]
-    pub fn submit_deferrable(&self, batch: Batch, done: Done) -> BatchSeq {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn submit_deferrable(&self, batch: Batch, done: Done) -> BatchSeq {
         self.submit_batch(batch, true, done)
     }
 
@@ -298,8 +298,8 @@ impl LogStore {
     /// A checkpoint will soon copy these entries to sled, at many times the cost of the original write. The
     /// caller can avoid that by compacting each log up to the returned index. This scans all groups, so call
     /// it only when [`segment`](Self::segment) has changed.
-    #[doc(hidden)]
-    pub fn expiring(&self, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn expiring(&self, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
         let shared = &self.inner.shared;
         shared.lock().expiring(shared.options.live_segments_max, bytes_min)
     }
@@ -372,8 +372,8 @@ impl LogStore {
     ///
     /// # Errors
     /// As `put_note`.
-    #[doc(hidden)]
-    pub fn submit_note(&self, key: &str, value: &[u8], done: Done) -> Result<(), NoteError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn submit_note(&self, key: &str, value: &[u8], done: Done) -> Result<(), NoteError> {
         if key.len() > NOTE_KEY_BYTES_MAX || value.len() > NOTE_VALUE_BYTES_MAX {
             return Err(NoteError::TooLong {
                 key: key.len(),
@@ -459,16 +459,16 @@ impl LogStore {
     }
 
     /// Bytes that have to stay free on the log's file system ([`Options::space_reserve_bytes`]).
-    #[doc(hidden)]
-    pub fn space_reserve_bytes(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn space_reserve_bytes(&self) -> u64 {
         self.inner.shared.options.space_reserve_bytes
     }
 
     /// Returns the index's memory usage in bytes: group states, entry locations and batch offsets. Excludes
     /// cached batches; see [`Stats::cached_bytes`]. This scans all groups, so use it for reports and do not
     /// poll it every second.
-    #[doc(hidden)]
-    pub fn index_bytes(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn index_bytes(&self) -> u64 {
         let state = self.inner.shared.lock();
         let table = state.groups.capacity() * (size_of::<(GroupId, Box<GroupIndex>)>() + 1) * 8 / 7;
         let groups = state.groups.values().map(|g| size_of::<GroupIndex>() + g.heap_bytes()).sum::<usize>();
@@ -487,8 +487,8 @@ impl LogStore {
     }
 
     /// Returns the budget that all background work of the store shares.
-    #[doc(hidden)]
-    pub fn background(&self) -> &BackgroundBudget {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn background(&self) -> &BackgroundBudget {
         &self.inner.shared.background
     }
 
@@ -509,16 +509,16 @@ impl LogStore {
 
     /// Returns how long the current group commit has been in flight, in microseconds, or 0 if there is none. A longer stall
     /// of a state machine's disk, reported through [`space_report`](Self::space_report), takes its place. Lock-free.
-    #[doc(hidden)]
-    pub fn sync_pending_micros(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn sync_pending_micros(&self) -> u64 {
         let shared = &self.inner.shared;
         shared.round_micros().max(shared.state_space.stall_micros())
     }
 
     /// Returns the duration of a recent sync in microseconds if the disk is persistently slow, or else 0. It is slow while six
     /// of its last eight syncs took 200 ms or more. Lock-free.
-    #[doc(hidden)]
-    pub fn slow_sync_micros(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn slow_sync_micros(&self) -> u64 {
         let shared = &self.inner.shared;
         shared.counters.slow_syncs.micros(|| shared.micros())
     }
@@ -535,8 +535,8 @@ impl LogStore {
 
     /// Like [`close`](Self::close), and unlocks the directory although other handles remain. Their reads may then fail. No
     /// other thread may be closing the store.
-    #[doc(hidden)]
-    pub fn release(self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn release(self) {
         self.inner.close();
         self.inner.shared.cold.close();
         self.inner.lock.lock().unwrap_or_else(PoisonError::into_inner).take();

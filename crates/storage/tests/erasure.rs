@@ -7,7 +7,8 @@ use bytes::Bytes;
 use pontoon_raft_core::types::{Entry, GroupId, Payload};
 use pontoon_storage::disk::Disk as _;
 use pontoon_storage::disk::memory::MemoryDisk;
-use pontoon_storage::{ErasureStatus, GroupWrite, LogStore, Options};
+use pontoon_storage::internal::ErasureStatus;
+use pontoon_storage::{GroupWrite, LogStore, Options};
 
 use crate::common::*;
 

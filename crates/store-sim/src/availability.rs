@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pontoon_cluster::is_settled;
 use pontoon_node::StoreId;
-use pontoon_node::meta::META_GROUP;
 use pontoon_node_sim::machines::Machines as _;
+use pontoon_registry::META_GROUP;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::writes;

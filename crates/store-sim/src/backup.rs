@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use pontoon_archive::{SavedGroup, Until, assemble, current_history, locate};
-use pontoon_cluster::internal::Restorable;
-use pontoon_cluster::now_ms;
+use pontoon_common::{Restorable, now_ms};
 use pontoon_kv::archive::LiveKeys;
 use pontoon_node_sim::world::Life;
 use pontoon_proto::v1::StoreHealth;

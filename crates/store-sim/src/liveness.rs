@@ -7,8 +7,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_archive::Until;
 use pontoon_node::StoreId;
-use pontoon_node::meta::DEFAULT_GROUP;
 use pontoon_node_sim::machines::Machines as _;
+use pontoon_registry::DEFAULT_GROUP;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::{leases, maintenance, reads, writes};

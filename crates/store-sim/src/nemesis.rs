@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use pontoon_node::StoreId;
-use pontoon_node::meta::META_GROUP;
 use pontoon_node_sim::Fault;
 use pontoon_node_sim::machines::{self, Exit, Machines as _, crash, wait_for_sync};
+use pontoon_registry::META_GROUP;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_cluster::{change_registry, observed};
-use pontoon_node::meta::meta_command::{Change, CreateGroup, DeleteGroup, RemoveStore};
-use pontoon_node::meta::{DEFAULT_GROUP, DEFAULT_NAME, GroupKind, MetaReply, StoreState, may_go};
 use pontoon_node::{GroupId, StoreId};
 use pontoon_node_sim::Fault;
 use pontoon_node_sim::machines::Machines as _;
 use pontoon_node_sim::world::lock;
+use pontoon_registry::meta_command::{Change, CreateGroup, DeleteGroup, RemoveStore};
+use pontoon_registry::{DEFAULT_GROUP, DEFAULT_NAME, GroupKind, MetaReply, StoreState, may_go};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -14,9 +14,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use pontoon_node::GroupId;
 use pontoon_node::flow_control::background;
-use pontoon_node::meta::GroupKind;
-use pontoon_node::meta::meta_command::{Change, CreateGroup};
 use pontoon_node_sim::machines::{Exit, Machines as _};
+use pontoon_registry::GroupKind;
+use pontoon_registry::meta_command::{Change, CreateGroup};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -9,9 +9,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use pontoon_cluster::maintenance::{PermitRequest, Stop, acquire_permit, report};
 use pontoon_node::StoreId;
-use pontoon_node::meta::META_GROUP;
 use pontoon_node_sim::machines::{Exit, Machines as _};
 use pontoon_proto::v1::{HealthResponse, StoreHealth};
+use pontoon_registry::META_GROUP;
 use tokio::time::{sleep, timeout};
 
 use crate::availability::serves;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, ensure};
 use pontoon_cluster::{dormant, is_settled, observed};
-use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, ReplicaRecord, StoreState, plan};
 use pontoon_node::{GroupId, StoreId};
 use pontoon_node_sim::machines::Machines as _;
+use pontoon_registry::{GroupRecord, META_GROUP, Registry, ReplicaRecord, StoreState, plan};
 
 use crate::cluster::Cluster;
 use crate::store::Services;

@@ -10,9 +10,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use pontoon_cluster::observed;
 use pontoon_node::StoreId;
-use pontoon_node::meta::meta_command::{Change, DrainStore};
-use pontoon_node::meta::{self, META_GROUP, Registry, StoreRecord, StoreState, may_go, movable_replicas};
 use pontoon_node_sim::machines::{Exit, Machines as _};
+use pontoon_registry::meta_command::{Change, DrainStore};
+use pontoon_registry::{META_GROUP, Registry, StoreRecord, StoreState, may_go, movable_replicas};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -85,10 +85,10 @@ impl Procedure {
         let mut changed = registry.clone();
         if let Some(zone) = self.new_zone(cluster) {
             changed.stores.insert(u64::MAX, StoreRecord { store: u64::MAX, ..StoreRecord::default() });
-            changed
-                .sites
-                .stores
-                .insert(u64::MAX, meta::Site { zone: zone.to_owned(), ..meta::Site::default() });
+            changed.sites.stores.insert(
+                u64::MAX,
+                pontoon_registry::Site { zone: zone.to_owned(), ..pontoon_registry::Site::default() },
+            );
         } else if let Self::ScaleIn(store) = self {
             changed.stores.remove(&store.0);
         }

@@ -15,11 +15,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use futures_util::{StreamExt as _, stream};
 use pontoon_node::StoreId;
-use pontoon_node::meta::meta_command::{Change, CreateGroup};
-use pontoon_node::meta::{ClusterVersion, GroupKind, Registry};
-use pontoon_node::mover::is_busy;
+use pontoon_node::internal::mover::is_busy;
 use pontoon_node_sim::machines::{Exit, Machines as _};
 use pontoon_node_sim::world::lock;
+use pontoon_registry::meta_command::{Change, CreateGroup};
+use pontoon_registry::{ClusterVersion, GroupKind, Registry};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use pontoon_cluster::HostPort;
 use pontoon_cluster::data_dir::{Bootstrap, InitialStore};
 use pontoon_cluster::runtime::{Identity, Settings};
-use pontoon_node::meta::{self, Registry};
+use pontoon_common::HostPort;
 use pontoon_node::storage::Header;
 use pontoon_node::{NodeConfig, StoreId, TransportConfig};
+use pontoon_registry::Registry;
 
 use crate::site::{Site, client_address, peer_address, store_name};
 
@@ -39,7 +39,10 @@ impl Startup {
             client_address: client_address(store),
             dial: self.dial.clone(),
             initial_cluster: Vec::new(),
-            site: meta::Site { zone: self.site.zone(store).to_owned(), ..meta::Site::default() },
+            site: pontoon_registry::Site {
+                zone: self.site.zone(store).to_owned(),
+                ..pontoon_registry::Site::default()
+            },
             lease_reads: profile.runtime.uses_leases,
             dormant_above: profile.dormant_above,
             retention: None,

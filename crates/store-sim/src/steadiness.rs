@@ -21,11 +21,11 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use futures_util::FutureExt as _;
 use pontoon_harness::fleet::{Calls, Fleet};
-use pontoon_node::meta::meta_command::{Change, CreateGroup, DrainStore};
-use pontoon_node::meta::{GroupKind, META_GROUP};
 use pontoon_node::{GroupId, StoreId};
 use pontoon_node_sim::machines::{Exit, Machines as _};
 use pontoon_node_sim::network::Link;
+use pontoon_registry::meta_command::{Change, CreateGroup, DrainStore};
+use pontoon_registry::{GroupKind, META_GROUP};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::balancer::Balancer;

@@ -71,7 +71,6 @@ pub struct StateWanted {
 }
 
 /// A replica's description of its origin, with which `pontoon-node` keeps replicas with different initial voters apart.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaCheck {
     /// The group.

@@ -10,9 +10,13 @@ use crate::outbound::lane::lock;
 use crate::status::LinkErrorKind;
 use crate::transport::Transport;
 
+pub use crate::api::ReplicaCheck;
+pub use crate::inbound::reassembly::pass_gate;
+pub use crate::link_reports::LinkReport;
 pub use crate::link_reports::LinkTrouble;
 pub use crate::outages::{Outage, Outages};
 pub use crate::release::{check_release, require_release};
+pub use crate::tunnel::TUNNEL_FIRST_BYTE;
 pub use crate::tunnel::dial_tunnel;
 
 /// The state of the control connection to a peer.
@@ -125,4 +129,9 @@ pub fn peers(transport: &Transport) -> Vec<StoreId> {
 #[must_use]
 pub fn is_connected(transport: &Transport, store: StoreId) -> bool {
     transport.shared.peer(store).is_some_and(|peer| lock(&peer.control.published).connected)
+}
+
+/// Request and response calls between hosts, with opaque payloads.
+pub mod calls {
+    pub use crate::calls::*;
 }

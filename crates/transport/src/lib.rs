@@ -111,11 +111,12 @@
 //! elections. The host decides which entries may be sent (`pontoon-flow`); this crate only limits what fits on the
 //! link.
 
+// Without the feature, the server's hooks are private and have no caller.
+#![cfg_attr(not(feature = "internals"), allow(dead_code, unreachable_pub, unused_imports))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod api;
-#[doc(hidden)]
-pub mod calls;
+mod calls;
 mod checked;
 mod config;
 mod error;
@@ -124,6 +125,7 @@ mod grpc_framing;
 mod heartbeats;
 mod identity;
 mod inbound;
+#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internal;
 mod link_reports;
@@ -140,8 +142,6 @@ mod transport;
 mod tunnel;
 mod wire;
 
-#[doc(hidden)]
-pub use api::ReplicaCheck;
 pub use api::{
     EntrySource, Inbound, OnDisk, OutboundMessage, ProposalOutcome, ProposalReply, RelayedProposal, Report,
     StateWanted,
@@ -150,14 +150,8 @@ pub use config::{Limits, TransportConfig};
 pub use error::{NotQueued, PeerRejected, QueueFull, Refused, WireError};
 pub use event::Event;
 pub use identity::{Claim, Identity};
-#[doc(hidden)]
-pub use inbound::reassembly::pass_gate;
 pub use inbound::receive_budget::ReceivePermit;
 pub use inbound::service::{PeerService, incoming, server_builder};
-#[doc(hidden)]
-pub use link_reports::LinkReport;
 pub use snapshot_io::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink};
 pub use status::{Direction, Lane, LinkErrorKind, LinkStatus, WaitsFor};
 pub use transport::Transport;
-#[doc(hidden)]
-pub use tunnel::TUNNEL_FIRST_BYTE;

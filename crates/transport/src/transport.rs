@@ -265,8 +265,8 @@ impl Transport {
     }
 
     /// Sends a check to another replica. There is no notification if it is lost or the peer does not support it.
-    #[doc(hidden)]
-    pub fn send_check(&self, check: ReplicaCheck) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn send_check(&self, check: ReplicaCheck) {
         if let Some(peer) = self.shared.peer(check.to.store) {
             let _ = peer.control.queue.push([Item::Check(check)]);
         }
@@ -274,8 +274,8 @@ impl Transport {
 
     /// Tells the leader on `to` that this store's follower of `group` will not take over. There is no notification if that
     /// is lost or the peer does not support it.
-    #[doc(hidden)]
-    pub fn decline_transfer(&self, to: StoreId, group: GroupId) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn decline_transfer(&self, to: StoreId, group: GroupId) {
         if let Some(peer) = self.shared.peer(to) {
             let _ = peer.control.queue.push([Item::Declined(group)]);
         }
@@ -297,8 +297,8 @@ impl Transport {
     }
 
     /// Adds `features` to the bits that this store advertises in future handshakes.
-    #[doc(hidden)]
-    pub fn announce(&self, features: u64) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn announce(&self, features: u64) {
         self.shared.features.fetch_or(features, Ordering::Relaxed);
     }
 
@@ -331,8 +331,8 @@ impl Transport {
     /// This method is never inlined, so that the service is compiled at this crate's optimisation level.
     #[must_use]
     #[inline(never)]
-    #[doc(hidden)]
-    pub fn peer_routes(&self) -> Routes {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn peer_routes(&self) -> Routes {
         Routes::new(self.peer_service())
     }
 
@@ -358,24 +358,24 @@ impl Transport {
 
     /// Returns the latest report of `store`, which may be this one, on its links. A peer's report also counts as unsteady
     /// if only its link to this store keeps breaking.
-    #[doc(hidden)]
     #[must_use]
-    pub fn link_report(&self, store: StoreId) -> LinkReport {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn link_report(&self, store: StoreId) -> LinkReport {
         let reports = &self.shared.reports;
         if store == self.shared.config.store { reports.own() } else { reports.of(store) }
     }
 
     /// Records that this store's disk is slow or hangs. Repeated episodes make the store report itself as unsteady.
-    #[doc(hidden)]
-    pub fn note_disk_trouble(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn note_disk_trouble(&self) {
         self.shared.reports.note_disk_trouble(tokio::time::Instant::now());
     }
 
     /// Returns the wall clock of `store`, which may be this one, in milliseconds since 1970. A peer's is extrapolated
     /// from its latest probe. It is `None` while the control connection is down, or if the peer does not report it.
-    #[doc(hidden)]
     #[must_use]
-    pub fn clock_ms(&self, store: StoreId) -> Option<u64> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn clock_ms(&self, store: StoreId) -> Option<u64> {
         if store == self.shared.config.store {
             return Some(wall_clock_ms());
         }
@@ -385,16 +385,16 @@ impl Transport {
 
     /// Limits the back-off of a control connection to one second while no process listens at the peer's address, or
     /// the peer does not know this store. A process that starts there then receives a handshake within that time.
-    #[doc(hidden)]
-    pub fn redial_every_second(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn redial_every_second(&self) {
         self.shared.redials_every_second.store(true, Ordering::Relaxed);
     }
 
     /// Returns the round-trip times of the probes on each outbound connection, ordered by store. A busy log
     /// connection sends no probes.
     #[must_use]
-    #[doc(hidden)]
-    pub fn round_trips(&self) -> Vec<(StoreId, Lane, Times)> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn round_trips(&self) -> Vec<(StoreId, Lane, Times)> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
         let lanes = peers.values().flat_map(|peer| [&peer.control, &peer.log]);
         let mut times: Vec<_> = lanes.map(|lane| (lane.store, lane.lane, lane.round_trips.times())).collect();
@@ -404,8 +404,8 @@ impl Transport {
 
     /// Returns the received but unprocessed bytes from all peers.
     #[must_use]
-    #[doc(hidden)]
-    pub fn received_bytes_waiting(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn received_bytes_waiting(&self) -> u64 {
         self.shared.budget.used()
     }
 
@@ -415,8 +415,8 @@ impl Transport {
     }
 
     /// Changes the message and byte limits of every send queue. Queued messages are kept.
-    #[doc(hidden)]
-    pub fn set_backlog_threshold(&self, messages: usize, bytes: usize) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_backlog_threshold(&self, messages: usize, bytes: usize) {
         self.shared.queue_limits.messages.store(messages.max(1), Ordering::Relaxed);
         self.shared.queue_limits.bytes.store(bytes.max(1), Ordering::Relaxed);
     }
@@ -430,8 +430,8 @@ impl Transport {
 
     /// Returns the message and byte limits of every send queue.
     #[must_use]
-    #[doc(hidden)]
-    pub fn backlog_threshold(&self) -> (usize, usize) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn backlog_threshold(&self) -> (usize, usize) {
         let limits = &self.shared.queue_limits;
         (limits.messages.load(Ordering::Relaxed), limits.bytes.load(Ordering::Relaxed))
     }

@@ -154,11 +154,11 @@ pub fn dial_tunnel(
     }
 }
 
-#[doc(hidden)]
 impl Transport {
     /// Returns a channel to the services of a peer's listener. It connects on first use, and reconnects when necessary.
     #[must_use]
-    pub fn channel(&self, store: StoreId) -> Channel {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn channel(&self, store: StoreId) -> Channel {
         let shared = Arc::clone(&self.shared);
         dial::lazy_channel(Box::new(move || {
             let shared = Arc::clone(&shared);
@@ -168,7 +168,8 @@ impl Transport {
 
     /// Like [`Self::channel`], but reaches the server to which the peer passes its [tunnels](Self::accept_tunnel).
     #[must_use]
-    pub fn tunnel(&self, store: StoreId) -> Channel {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn tunnel(&self, store: StoreId) -> Channel {
         let shared = Arc::clone(&self.shared);
         dial::lazy_channel(Box::new(move || {
             let shared = Arc::clone(&shared);
@@ -178,20 +179,23 @@ impl Transport {
 
     /// Returns whether this store's control connection to `store` is up.
     #[must_use]
-    pub fn is_linked(&self, store: StoreId) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_linked(&self, store: StoreId) -> bool {
         self.shared.is_linked(store)
     }
 
     /// Returns the recent round-trip time to `store`, without the delays of a busy moment.
     #[must_use]
-    pub fn distance(&self, store: StoreId) -> Option<std::time::Duration> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn distance(&self, store: StoreId) -> Option<std::time::Duration> {
         self.shared.reports.round_trip(store)
     }
 
     /// Returns a number that changes whenever the link to `store` goes up or down. New calls should then use a new channel:
     /// the old one may be dead, or relayed without need.
     #[must_use]
-    pub fn link_generation(&self, store: StoreId) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn link_generation(&self, store: StoreId) -> u64 {
         self.shared.peer(store).map_or(0, |peer| {
             let link = lock(&peer.control.published);
             link.successes + link.disconnections
@@ -201,7 +205,8 @@ impl Transport {
     /// Completes the handshake of a connection that begins with [`TUNNEL_FIRST_BYTE`]. If this store is the destination and
     /// `is_serving`, returns a token, and the caller serves the connection until that is cancelled. Otherwise it returns `None`
     /// once the connection was refused, or was relayed to its end.
-    pub async fn accept_tunnel(
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn accept_tunnel(
         &self,
         connection: &mut (impl AsyncRead + AsyncWrite + Unpin),
         is_serving: bool,

@@ -3891,7 +3891,7 @@ pub mod admin_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/Memory").await
         }
         /// Collects the stores' health data about themselves, each other and their groups. This store
-        /// queries all others, with a timeout of one second. `pontoon_cluster::diagnosis` derives a list of
+        /// queries all others, with a timeout of one second. `pontoon_common::diagnosis` derives a list of
         /// problems from the response. NOT_FOUND if the named group does not exist.
         pub async fn health(
             &mut self,
@@ -4139,7 +4139,7 @@ pub mod admin_server {
             request: tonic::Request<super::MemoryRequest>,
         ) -> std::result::Result<tonic::Response<super::MemoryResponse>, tonic::Status>;
         /// Collects the stores' health data about themselves, each other and their groups. This store
-        /// queries all others, with a timeout of one second. `pontoon_cluster::diagnosis` derives a list of
+        /// queries all others, with a timeout of one second. `pontoon_common::diagnosis` derives a list of
         /// problems from the response. NOT_FOUND if the named group does not exist.
         async fn health(
             &self,

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{GroupKind, GroupRecord, Registry};
 
 use crate::status;
 
@@ -97,7 +97,7 @@ pub(super) fn merged(
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{META_GROUP, ReplicaState, StoreRecord};
+    use pontoon_registry::{META_GROUP, ReplicaState, StoreRecord};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Awaits a change while the cluster version is below 0.5. No group's log can have a barrier then, so a change that takes access away
 //! is in force only once every store has applied it.
 
-use pontoon_node::meta::{META_GROUP, Registry, StoreRecord};
+use pontoon_registry::{META_GROUP, Registry, StoreRecord};
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -3,16 +3,16 @@
 //! A definition takes several registry commands. They are first applied to a copy of the registry, so that an invalid
 //! definition changes nothing.
 
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::meta_command::{
+use pontoon_proto::v1 as api;
+use pontoon_registry::internal::Tenants;
+use pontoon_registry::meta_command::{
     Change, CloseGroup, ConfigureGroup, CreateGroup, CreateGroupWithin, LimitGroup,
 };
-use pontoon_node::meta::{
+use pontoon_registry::{
     GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, REPLICAS_DEFAULT, Registry,
     check_definition, check_group_name, check_limits, check_replica_limit, initial_settings,
     stored_definition,
 };
-use pontoon_proto::v1 as api;
 use tonic::{Extensions, Status};
 
 use crate::AdminService;

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
+use pontoon_common::diagnosis::{FENCED_ALARM, is_nearly_full};
 use pontoon_gateway::Caller;
 use pontoon_kv::internal::log::{TrimOutcome, TrimReply, load_command};
 use pontoon_kv::internal::{Authorization, Ownership};
 use pontoon_kv::log::{AppendRefused, LogState};
 use pontoon_kv::outcome;
-use pontoon_node::meta::{ClusterVersion, KeyspaceChange, numeric_limits};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::logs_client::LogsClient;
+use pontoon_registry::{ClusterVersion, KeyspaceChange, numeric_limits};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 

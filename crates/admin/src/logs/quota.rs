@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use pontoon_kv::internal::log::{Trim, pin};
 use pontoon_kv::log::{Append, LogState};
-use pontoon_kv::{FailureCause, outcome};
-use pontoon_node::meta::meta_command::{Change, LimitGroup};
+use pontoon_kv::outcome;
+use pontoon_proto::FailureCause;
 use pontoon_proto::v1::KeyspaceLimits;
+use pontoon_registry::meta_command::{Change, LimitGroup};
 use tonic::Status;
 
 use super::{BARRIER_TIMEOUT, blocking};

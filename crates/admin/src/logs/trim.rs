@@ -12,11 +12,11 @@ use pontoon_kv::internal::log::{
 };
 use pontoon_kv::log::{AppendRefused, ENTRY_BYTES_MAX, LogState};
 use pontoon_kv::outcome;
-use pontoon_node::meta::GroupKind;
 use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::logs_client::LogsClient;
 use pontoon_proto::v1::logs_server::Logs;
+use pontoon_registry::GroupKind;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 

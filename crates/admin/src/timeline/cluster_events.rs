@@ -6,14 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::diagnosis::{Problem, Severity, Verdict};
-use pontoon_cluster::internal::{Event, EventKind, ProblemKind, listed, time};
-use pontoon_cluster::now_ms;
-use pontoon_gateway::internal::Timeline;
+use pontoon_common::diagnosis::{Problem, ProblemKind, Severity, Verdict, listed, time};
+use pontoon_common::{Event, EventKind, now_ms};
+use pontoon_gateway::Timeline;
 use pontoon_gateway::recent::millis;
 use pontoon_node::internal::connected_peers;
-use pontoon_node::meta::{GroupRecord, Registry, StoreState};
 use pontoon_proto::v1::HealthRequest;
+use pontoon_registry::{GroupRecord, Registry, StoreState};
 
 use super::END_MS;
 use crate::AdminService;

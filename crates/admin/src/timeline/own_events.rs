@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::internal::{Event, EventKind, time};
-use pontoon_cluster::now_ms;
-use pontoon_gateway::internal::Timeline;
+use pontoon_common::diagnosis::time;
+use pontoon_common::{Event, EventKind, now_ms};
+use pontoon_gateway::Timeline;
 use pontoon_gateway::recent::millis;
 use pontoon_kv::internal::LargeDeletion;
 use pontoon_node::internal::elections_won;
-use pontoon_node::meta::AUDIT_NAME;
+use pontoon_registry::AUDIT_NAME;
 
 use crate::AdminService;
 

@@ -8,7 +8,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use pontoon_bucket::{Bucket, BucketError, Listed};
 use pontoon_kv::archive::Moment;
-use pontoon_node::meta::Registry;
+use pontoon_registry::Registry;
 
 use crate::format::catalogue::GoneGroup;
 use crate::format::chain::Chain;

@@ -7,9 +7,9 @@
 
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
-use pontoon_node::meta::internal::{Erasure, Tenants};
-use pontoon_node::meta::{self, GroupRecord, Operators, Registry, Retirement};
 use pontoon_proto::v1::{KeyspaceCertificate, KeyspaceLimits, KeyspaceSettings, NewKeyspace};
+use pontoon_registry::internal::{Erasure, Tenants};
+use pontoon_registry::{GroupRecord, Operators, Registry, Retirement};
 use prost::Message;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
@@ -92,7 +92,7 @@ impl SavedGroup {
         Self {
             id: record.group,
             name: record.name.clone(),
-            is_log: record.kind() == meta::GroupKind::Log,
+            is_log: record.kind() == pontoon_registry::GroupKind::Log,
             replicas: record.wished,
             limits: record.limits,
             is_closed: registry.is_closed(record.id()),
@@ -181,7 +181,8 @@ pub(crate) struct DeletedGroup {
 impl Extras {
     pub(crate) fn new(registry: &Registry) -> Self {
         let restored = registry.groups.keys().copied().filter(|id| registry.restore_source(*id).is_some());
-        let deleted = registry.retired_groups().filter(|(record, _)| record.kind() == meta::GroupKind::Kv);
+        let deleted =
+            registry.retired_groups().filter(|(record, _)| record.kind() == pontoon_registry::GroupKind::Kv);
         let deleted = deleted.map(|(record, retirement)| DeletedGroup {
             group: SavedGroup::of_record(registry, record),
             retirement,
@@ -190,9 +191,9 @@ impl Extras {
             revoked: registry.orphaned_revocations(),
             restored: restored.collect(),
             deleted: deleted.collect(),
-            fences_incoming: registry.version() >= meta::ClusterVersion::V0_4,
+            fences_incoming: registry.version() >= pontoon_registry::ClusterVersion::V0_4,
             lineages: Vec::new(),
-            fences_logs: registry.version() >= meta::ClusterVersion::V0_5,
+            fences_logs: registry.version() >= pontoon_registry::ClusterVersion::V0_5,
             erased: registry.erasures().values().flat_map(Erasure::groups).collect(),
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use pontoon_bucket::{Bucket, BucketError, KEYS_DIRECTORY};
-use pontoon_node::meta::Registry;
+use pontoon_registry::Registry;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 

@@ -17,8 +17,7 @@ use anyhow::{Context as _, anyhow, bail};
 use pontoon_kv::archive::Joined;
 use pontoon_kv::internal::{Loader, Ownership, Stage};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
-use pontoon_node::DriverStep;
-use pontoon_node::meta::RestoreCommand;
+use pontoon_node::internal::DriverStep;
 use pontoon_platform::time::Instant;
 use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -29,6 +28,7 @@ use pontoon_proto::v1::{
     CreateManyRequest, DeleteKeyspaceRequest, ExpectRestoreRequest, FillRequest, KeyspaceOutcome,
     LookResponse, NewKeyspace,
 };
+use pontoon_registry::RestoreCommand;
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response};

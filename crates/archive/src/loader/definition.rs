@@ -1,12 +1,12 @@
 //! Gives an existing keyspace a saved definition, and compares two definitions.
 
 use anyhow::Context as _;
-use pontoon_node::meta::{KeyspaceChange, missing_settings, numeric_limits};
 use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
     AddCertificatesRequest, KeyspaceCertificate, KeyspaceLimits, NewKeyspace, SetKeyspaceRequest,
 };
+use pontoon_registry::{KeyspaceChange, missing_settings, numeric_limits};
 use tonic::{Code, Status};
 
 use crate::now_ms;

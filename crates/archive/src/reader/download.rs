@@ -14,12 +14,12 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 
 use crate::compat;
-use crate::continuous::pruning;
 use crate::format::batch::{BatchReader, Entry};
 use crate::format::piece::{self, Piece};
 use crate::format::segment::{self, Batches, Method, Segment, Span};
 use crate::reader::restore_point::{self, Plan, PlanError, RestorePoint, Until};
 use crate::reader::stored::{Location, Locations, Stored, spool_error};
+use crate::store::continuous::pruning;
 
 const CONCURRENT_DOWNLOADS: usize = 16;
 /// How many full copies, and how many runs of incremental backups, from after the requested restore point are
@@ -240,7 +240,7 @@ async fn spool(bucket: &Bucket, selections: &BTreeMap<u64, Selection>) -> Result
 
 /// The size that a restore plan assumes for a large backup that was streamed into a batch of its own. That
 /// batch's header records no size.
-const STREAMED_BYTES_MIN: u64 = crate::continuous::packing::PIECE_BYTES_MAX as u64;
+const STREAMED_BYTES_MIN: u64 = crate::store::continuous::packing::PIECE_BYTES_MAX as u64;
 
 /// The backups in one downloaded batch that the restore needs.
 pub(crate) struct Extract {

@@ -6,11 +6,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::Bucket;
-use pontoon_cluster::{UsageError, one_line};
+use pontoon_common::{UsageError, one_line};
 use pontoon_kv::internal::Ownership;
-use pontoon_node::meta::internal::is_saved_shard;
-use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, Operators};
 use pontoon_proto::v1::KeyspaceCertificate;
+use pontoon_registry::internal::is_saved_shard;
+use pontoon_registry::{AUDIT_NAME, DEFAULT_GROUP, Operators};
 
 use super::download::newest_revisions;
 use super::restore_point::gap_message;

@@ -7,7 +7,6 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 
 use crate::compat;
-use crate::continuous::pruning;
 use crate::format::SAFE_BUMP;
 use crate::format::catalogue::SavedGroup;
 use crate::format::chain::Chain;
@@ -17,6 +16,7 @@ use crate::format::segment::{self, Method, Span};
 use crate::reader::assembly::{AssemblyError, assemble, check_batch};
 use crate::reader::restore_point::RestorePoint;
 use crate::reader::stored::{Location, Locations, Stored};
+use crate::store::continuous::pruning;
 
 const CONCURRENT_CHECKS: usize = 8;
 

@@ -9,11 +9,11 @@
 //! `revocations.rs` does the same for the certificates of keyspaces.
 
 use anyhow::{Context as _, bail};
-use pontoon_cluster::UsageError;
-use pontoon_node::meta::internal::Removal;
-use pontoon_node::meta::{AUDIT_NAME, OperatorRecord, OperatorRole, Operators};
+use pontoon_common::UsageError;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::{AddRevocationsRequest, IdentityRequest, ListRevocationsRequest};
+use pontoon_registry::internal::Removal;
+use pontoon_registry::{AUDIT_NAME, OperatorRecord, OperatorRole, Operators};
 use tonic::Response;
 
 use crate::format::Hex;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_kv::internal::Loader;
-use pontoon_node::DriverStep;
-use pontoon_node::meta::RestoreCommand;
+use pontoon_node::internal::DriverStep;
 use pontoon_proto::v1::OpenResponse;
+use pontoon_registry::RestoreCommand;
 use ring::digest::{Context, SHA256};
 use serde::Serialize;
 use tokio::sync::Semaphore;

@@ -7,6 +7,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use futures_util::future::LocalBoxFuture;
 use pontoon_kv::internal::log::LogRecordKind;
 use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
@@ -198,33 +199,39 @@ impl<'a> LogCopy<'a> {
 ///
 /// # Errors
 /// There is no such log, the new name is taken, or the cluster is unavailable.
-pub async fn clone_log(session: &Session, name: &str, new_name: &str) -> Result<(), crate::Error> {
-    let save = async |store: Store| {
-        let mut client = LogsClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut stream = store.call(client.save_log(SaveLogRequest { name: name.to_owned() })).await?;
-        let (mut file, mut id) = (Scratch::new()?, 0);
-        while let Some(message) = store.call(async { stream.message().await.map(Response::new) }).await? {
-            file.write_all(&message.data).map_err(Scratch::write_error)?;
-            id = message.id;
-        }
-        let listed = store.call(client.list_log_definitions(ListLogsRequest {})).await?.keyspaces;
-        let found = listed.into_iter().map(definition::of).find(|(listed, _)| *listed == id);
-        Ok((file, found.context("the log was deleted during the copy")?.1))
-    };
-    let clone = async {
-        // Only an unfinished copy is replaced.
-        if look(session, new_name)
-            .await?
-            .is_some_and(|it| it.requests.is_none() && (it.source, it.last) != (0, 0))
-        {
-            bail!("{new_name:?} exists already; choose another name");
-        }
-        let (file, original) = session.with_failover(save).await?;
-        let definition = NewKeyspace { name: new_name.to_owned(), ..original };
-        match LogCopy::load(session, &definition, file.path()).await? {
-            Loaded::Copy(copy) => copy.open(0).await,
-            Loaded::Earlier | Loaded::Equal => Ok(()),
-        }
-    };
-    Ok(Box::pin(clone).await?)
+pub fn clone_log<'a>(
+    session: &'a Session,
+    name: &'a str,
+    new_name: &'a str,
+) -> LocalBoxFuture<'a, Result<(), crate::Error>> {
+    Box::pin(async move {
+        let save = async |store: Store| {
+            let mut client = LogsClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
+            let mut stream = store.call(client.save_log(SaveLogRequest { name: name.to_owned() })).await?;
+            let (mut file, mut id) = (Scratch::new()?, 0);
+            while let Some(message) = store.call(async { stream.message().await.map(Response::new) }).await? {
+                file.write_all(&message.data).map_err(Scratch::write_error)?;
+                id = message.id;
+            }
+            let listed = store.call(client.list_log_definitions(ListLogsRequest {})).await?.keyspaces;
+            let found = listed.into_iter().map(definition::of).find(|(listed, _)| *listed == id);
+            Ok((file, found.context("the log was deleted during the copy")?.1))
+        };
+        let clone = async {
+            // Only an unfinished copy is replaced.
+            if look(session, new_name)
+                .await?
+                .is_some_and(|it| it.requests.is_none() && (it.source, it.last) != (0, 0))
+            {
+                bail!("{new_name:?} exists already; choose another name");
+            }
+            let (file, original) = session.with_failover(save).await?;
+            let definition = NewKeyspace { name: new_name.to_owned(), ..original };
+            match LogCopy::load(session, &definition, file.path()).await? {
+                Loaded::Copy(copy) => copy.open(0).await,
+                Loaded::Earlier | Loaded::Equal => Ok(()),
+            }
+        };
+        Ok(Box::pin(clone).await?)
+    })
 }

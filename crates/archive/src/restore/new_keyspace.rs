@@ -1,6 +1,7 @@
 //! The commands that create a keyspace under an unused name: from a backup, from a file, or as a clone.
 
-use pontoon_cluster::UsageError;
+use futures_util::future::LocalBoxFuture;
+use pontoon_common::UsageError;
 
 use super::access::RemovedAccess;
 use super::keyspace::{RestoredKeyspace, RevisionBump, fingerprint};
@@ -34,37 +35,41 @@ pub struct KeyspaceRestoreOptions {
 ///
 /// # Errors
 /// The backup is damaged or lacks the keyspace at that point, or as for [`crate::restore_keyspace`].
-pub async fn restore_keyspace_from_backup(
-    session: &Session,
-    from: &BackupLocation,
-    name: &str,
-    options: &KeyspaceRestoreOptions,
+pub fn restore_keyspace_from_backup<'a>(
+    session: &'a Session,
+    from: &'a BackupLocation,
+    name: &'a str,
+    options: &'a KeyspaceRestoreOptions,
     mode: RestoreMode,
-) -> Result<RestoredKeyspace, Error> {
-    let keyspace = Some(options.saved_name.as_deref().unwrap_or(name));
-    let (history, with_shards) = (options.history.as_deref(), !mode.without_shards);
-    let query = Query { until: options.at, history, keyspace, with_shards, ..Query::default() };
-    let mut backup = select_for(session, from, query).await?;
-    let omitted = backup.empty.iter().map(|shard| (shard, "the backup has nothing of it at that point"));
-    if let Some((shard, why)) =
-        backup.failed.iter().map(|(shard, why)| (&shard.name, why.as_str())).chain(omitted).next()
-    {
-        let why =
-            format!("the shard {shard} cannot be restored: {why}; --without-shards leaves the shards out");
-        return Err(Error::Usage(UsageError::new(why)));
-    }
-    check_omissions(&mut backup, options.at, (keyspace, Some(name)), mode.dry_run, session).await?;
-    if options.overrides.closed.is_none() {
-        RemovedAccess::read(session).await?.keep_all_closed(&mut backup);
-    }
-    if let Some(last) = backup.groups[0].1.uncertain_until() {
-        session.note(&format!(
-            "warning: later revisions up to {last} may also precede --at; choose one with --at REVISION"
-        ));
-    }
-    let (parent, shards) = Member::of_backup(&backup, name)?;
-    let copy = TenantCopy { revoked: &backup.revoked, ..TenantCopy::new(session, mode, options.overrides) };
-    Ok(copy.create(parent, shards).await?)
+) -> LocalBoxFuture<'a, Result<RestoredKeyspace, Error>> {
+    Box::pin(async move {
+        let keyspace = Some(options.saved_name.as_deref().unwrap_or(name));
+        let (history, with_shards) = (options.history.as_deref(), !mode.without_shards);
+        let query = Query { until: options.at, history, keyspace, with_shards, ..Query::default() };
+        let mut backup = select_for(session, from, query).await?;
+        let omitted = backup.empty.iter().map(|shard| (shard, "the backup has nothing of it at that point"));
+        if let Some((shard, why)) =
+            backup.failed.iter().map(|(shard, why)| (&shard.name, why.as_str())).chain(omitted).next()
+        {
+            let why = format!(
+                "the shard {shard} cannot be restored: {why}; --without-shards leaves the shards out"
+            );
+            return Err(Error::Usage(UsageError::new(why)));
+        }
+        check_omissions(&mut backup, options.at, (keyspace, Some(name)), mode.dry_run, session).await?;
+        if options.overrides.closed.is_none() {
+            RemovedAccess::read(session).await?.keep_all_closed(&mut backup);
+        }
+        if let Some(last) = backup.groups[0].1.uncertain_until() {
+            session.note(&format!(
+                "warning: later revisions up to {last} may also precede --at; choose one with --at REVISION"
+            ));
+        }
+        let (parent, shards) = Member::of_backup(&backup, name)?;
+        let copy =
+            TenantCopy { revoked: &backup.revoked, ..TenantCopy::new(session, mode, options.overrides) };
+        Ok(copy.create(parent, shards).await?)
+    })
 }
 
 /// Creates the keyspace `name` from a saved file or an etcd's database. Under an unused name the latter keeps its revisions by
@@ -72,34 +77,38 @@ pub async fn restore_keyspace_from_backup(
 ///
 /// # Errors
 /// As for [`crate::restore_keyspace`].
-pub async fn restore_keyspace_from_file(
-    session: &Session,
+pub fn restore_keyspace_from_file<'a>(
+    session: &'a Session,
     from: Source,
-    name: &str,
-    overrides: &Overrides,
+    name: &'a str,
+    overrides: &'a Overrides,
     mode: RestoreMode,
-) -> Result<RestoredKeyspace, Error> {
-    let (Source::Saved { path, .. } | Source::Etcd { path, .. }) = &from;
-    let (is_etcd, saved_revision) = (from.etcd_hash().is_some(), from.revision());
-    let may_lack_writes = is_etcd && mode.bump.is_none() && !path.is_dir();
-    let age =
-        std::fs::metadata(path).and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
-    let age_ms = age.map_or(0, |age| age.as_millis() as u64);
-    let replacing = if is_etcd { RevisionBump::default() } else { RevisionBump::safe_after(age_ms) };
-    let mut saved = from.definition().unwrap_or_default();
-    if overrides.closed.is_none() {
-        let saved_name = if saved.name.is_empty() { name } else { &saved.name };
-        RemovedAccess::read(session).await?.keep_closed(saved_name, &mut saved.closed);
-    }
-    let member = Member::parent(name, Origin::File(Box::new((from, saved, replacing))));
-    let restored = TenantCopy::new(session, mode, *overrides).create(member, Vec::new()).await?;
-    if may_lack_writes && restored.revision == saved_revision {
-        session.note(&format!(
+) -> LocalBoxFuture<'a, Result<RestoredKeyspace, Error>> {
+    Box::pin(async move {
+        let (Source::Saved { path, .. } | Source::Etcd { path, .. }) = &from;
+        let (is_etcd, saved_revision) = (from.etcd_hash().is_some(), from.revision());
+        let may_lack_writes = is_etcd && mode.bump.is_none() && !path.is_dir();
+        let age = std::fs::metadata(path)
+            .and_then(|file| file.modified())
+            .ok()
+            .and_then(|time| time.elapsed().ok());
+        let age_ms = age.map_or(0, |age| age.as_millis() as u64);
+        let replacing = if is_etcd { RevisionBump::default() } else { RevisionBump::safe_after(age_ms) };
+        let mut saved = from.definition().unwrap_or_default();
+        if overrides.closed.is_none() {
+            let saved_name = if saved.name.is_empty() { name } else { &saved.name };
+            RemovedAccess::read(session).await?.keep_closed(saved_name, &mut saved.closed);
+        }
+        let member = Member::parent(name, Origin::File(Box::new((from, saved, replacing))));
+        let restored = TenantCopy::new(session, mode, *overrides).create(member, Vec::new()).await?;
+        if may_lack_writes && restored.revision == saved_revision {
+            session.note(&format!(
             "the keyspace continues at the snapshot's revision; if the etcd took later writes, its watchers miss events \
              unless you restore with --bump-revision {SAFE_BUMP} --mark-compacted"
         ));
-    }
-    Ok(restored)
+        }
+        Ok(restored)
+    })
 }
 
 /// The options of [`clone_keyspace`].
@@ -117,25 +126,31 @@ pub struct CloneOptions {
 ///
 /// # Errors
 /// The original cannot be read, or as for [`crate::restore_keyspace`].
-pub async fn clone_keyspace(
-    session: &Session,
-    name: &str,
-    new_name: &str,
-    options: &CloneOptions,
-) -> Result<RestoredKeyspace, Error> {
-    let mut original = None;
-    if !options.without_shards {
-        original = shards::describe(session, name).await?;
-        Box::pin(shards::note_unrecorded(session, name, "cloned")).await?;
-    }
-    let (original, mut members) = (original.unwrap_or_default(), Vec::new());
-    for shard in &original.shards {
-        let source = fingerprint(&[&original.id.to_le_bytes(), shard.as_bytes()]);
-        members.push(Member { name: shards::renamed(shard, new_name)?, origin: Origin::Live(shard), source });
-    }
-    let copy = TenantCopy {
-        user: options.user.as_deref(),
-        ..TenantCopy::new(session, RestoreMode::default(), options.overrides)
-    };
-    Ok(copy.create(Member::parent(new_name, Origin::Live(name)), members).await?)
+pub fn clone_keyspace<'a>(
+    session: &'a Session,
+    name: &'a str,
+    new_name: &'a str,
+    options: &'a CloneOptions,
+) -> LocalBoxFuture<'a, Result<RestoredKeyspace, Error>> {
+    Box::pin(async move {
+        let mut original = None;
+        if !options.without_shards {
+            original = shards::describe(session, name).await?;
+            Box::pin(shards::note_unrecorded(session, name, "cloned")).await?;
+        }
+        let (original, mut members) = (original.unwrap_or_default(), Vec::new());
+        for shard in &original.shards {
+            let source = fingerprint(&[&original.id.to_le_bytes(), shard.as_bytes()]);
+            members.push(Member {
+                name: shards::renamed(shard, new_name)?,
+                origin: Origin::Live(shard),
+                source,
+            });
+        }
+        let copy = TenantCopy {
+            user: options.user.as_deref(),
+            ..TenantCopy::new(session, RestoreMode::default(), options.overrides)
+        };
+        Ok(copy.create(Member::parent(new_name, Origin::Live(name)), members).await?)
+    })
 }

@@ -8,9 +8,9 @@
 use std::collections::HashSet;
 
 use anyhow::Context as _;
-use pontoon_node::meta::internal::parent_name;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::{AddRevocationsRequest, KeyspaceCertificate, NewKeyspace};
+use pontoon_registry::internal::parent_name;
 
 use super::shards::{all_definitions, is_used};
 use crate::session::{Retry, Session};

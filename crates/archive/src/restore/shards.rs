@@ -1,12 +1,12 @@
 //! Finds a keyspace's shards, and keeps a load from joining the keyspaces of two tenants.
 
 use anyhow::bail;
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_kv::internal::Ownership;
-use pontoon_node::meta::check_group_name;
-use pontoon_node::meta::internal::parent_name;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{DescribeManyRequest, Keyspace, KeyspaceCertificate, LookResponse, NewKeyspace};
+use pontoon_registry::check_group_name;
+use pontoon_registry::internal::parent_name;
 use tonic::Response;
 
 use crate::error::unusable;

@@ -7,7 +7,7 @@ use std::io::Write as _;
 
 use anyhow::Context as _;
 use pontoon_kv::internal::Ownership;
-use pontoon_node::DriverStep;
+use pontoon_node::internal::DriverStep;
 use pontoon_proto::v1::{KeyspaceCertificate, NewKeyspace};
 
 use super::keyspace::{Attempt, RestoredKeyspace, RevisionBump, fingerprint};

@@ -14,15 +14,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
-use pontoon_node::meta::REPLICAS_DEFAULT;
-use pontoon_node::meta::internal::parent_name;
-use pontoon_node::meta::{AUDIT_NAME, stored_definition};
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
     DescribeManyRequest, KeyspaceCertificate, KeyspaceDescription, KeyspaceLimits, ListRevocationsRequest,
     NewKeyspace,
 };
+use pontoon_registry::internal::parent_name;
+use pontoon_registry::{AUDIT_NAME, REPLICAS_DEFAULT, stored_definition};
 use prost::Message as _;
 use tonic::{Response, Status};
 

@@ -6,18 +6,18 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use pontoon_cluster::OperatorToken;
-use pontoon_cluster::internal::NO_ADMIN_METADATA;
+use pontoon_common::{NO_ADMIN_METADATA, OperatorToken};
 use pontoon_etcd_file::{EtcdFile, FileError};
 use pontoon_kv::internal::{Departure, Ownership};
-use pontoon_node::meta::{AUDIT_NAME, KEYSPACE_CERTIFICATES_MAX};
 use pontoon_proto::etcdserverpb::SnapshotRequest;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::metadata::{SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON};
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{KeyspaceCertificate, NewKeyspace, SaveRequest};
+use pontoon_registry::{AUDIT_NAME, KEYSPACE_CERTIFICATES_MAX};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 use tonic::metadata::MetadataValue;
@@ -82,14 +82,14 @@ pub struct SavedKeyspace {
 ///
 /// # Errors
 /// The file exists or cannot be written, or the store rejects the snapshot request.
-pub async fn save_keyspace(
-    session: &Session,
-    name: &str,
-    to: &Path,
+pub fn save_keyspace<'a>(
+    session: &'a Session,
+    name: &'a str,
+    to: &'a Path,
     format: SnapshotFormat,
-    user: Option<&str>,
-) -> Result<SavedKeyspace, Error> {
-    Ok(save(name, to, format, user, session).await?)
+    user: Option<&'a str>,
+) -> LocalBoxFuture<'a, Result<SavedKeyspace, Error>> {
+    Box::pin(async move { Ok(save(name, to, format, user, session).await?) })
 }
 
 async fn save(

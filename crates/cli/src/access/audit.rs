@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use clap::Args;
-use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use pontoon_registry::AUDIT_NAME;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -48,7 +48,7 @@ pub(crate) struct AuditArgs {
 
 /// Returns whether a key is that of an audit record. The timeline shares the keyspace.
 fn is_call(key: &[u8]) -> bool {
-    !key.starts_with(pontoon_cluster::internal::TIMELINE_PREFIX.as_bytes())
+    !key.starts_with(pontoon_common::TIMELINE_PREFIX.as_bytes())
 }
 
 impl AuditArgs {

@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use pontoon_cluster::{Endpoint, OperatorToken, UsageError};
+use pontoon_common::{Endpoint, OperatorToken, UsageError};
 use pontoon_proto::v1::IdentityRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_tls::internal::TokenKey;
@@ -53,7 +53,7 @@ impl LoginDir<'_> {
             toml::Value::from(endpoints)
         );
         let key = TokenKey::generate()?;
-        let token = pontoon_cluster::internal::token_with_id(key.token_id())?;
+        let token = pontoon_common::token_with_id(key.token_id())?;
         if let Some(ca) = &global.cacert {
             write(&self.0.join("ca.pem"), &ca_certificates(ca)?)?;
             write_pair(self.0, "client", &key.issue(&token.sha256())?)?;

@@ -7,14 +7,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
-use pontoon_cluster::{OperatorToken, now_ms};
-use pontoon_node::meta::check_operator_name;
+use pontoon_common::{OperatorToken, now_ms};
 use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{
     AddJoinTokenRequest, AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, ListOperatorsResponse,
     NewToken, Operator, OperatorRole, RemoveOperatorRequest, RevokeTokenRequest, Token,
 };
+use pontoon_registry::check_operator_name;
 use serde::Serialize;
 
 use crate::Global;

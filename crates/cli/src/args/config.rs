@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command};
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 
 use super::removed;
 use crate::login::refuse_if_open;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 
 /// Passwords by the long name of their user flag.
 pub(crate) type Passwords = BTreeMap<String, String>;

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use pontoon_archive::erase_from_backup;
-use pontoon_cluster::now_ms;
+use pontoon_common::now_ms;
 use pontoon_proto::v1::ErasureReceipt;
 
 use super::place::{Access, Target};

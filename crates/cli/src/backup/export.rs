@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pontoon_archive::{BackupExportOptions, Until, export_backup};
-use pontoon_cluster::keyspace_name;
+use pontoon_common::keyspace_name;
 
 use super::place::{Access, Target, restore_point};
 use crate::Global;

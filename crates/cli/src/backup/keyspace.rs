@@ -1,13 +1,12 @@
 //! `pontoon keyspace restore`: creates one keyspace from a snapshot file, an etcd data directory or a backup.
 
-
 use clap::Args;
 use pontoon_archive::snapshot::Source;
 use pontoon_archive::{
     BackupLocation, KeyspaceRestoreOptions, RestoredKeyspace, Until, restore_keyspace_from_backup,
     restore_keyspace_from_file,
 };
-use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_common::{UsageError, keyspace_name};
 
 use super::mode::ModeArgs;
 use super::place::{Access, Target, restore_point};

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use clap::Args;
 use pontoon_archive::{BackupLocation, Until};
 use pontoon_bucket::{Bucket, BucketUrl, Key};
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_proto::v1::HealthRequest;
 
 use crate::Global;

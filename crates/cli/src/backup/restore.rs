@@ -2,7 +2,7 @@
 
 use clap::Args;
 use pontoon_archive::{Reached, RestoreOptions, RestoreReport, Until};
-use pontoon_cluster::keyspace_name;
+use pontoon_common::keyspace_name;
 
 use super::mode::ModeArgs;
 use super::place::{Access, Target, restore_point};
@@ -58,9 +58,8 @@ pub(crate) async fn restore(args: RestoreArgs, global: &Global) -> anyhow::Resul
         args;
     let (from, at) = (access.open(Target::or_own(from, global).await?)?, at.unwrap_or_default());
     let options = RestoreOptions { keyspace, rename, at, history, without_operators, open, user };
-    let done =
-        pontoon_archive::restore_with(&asking_session(global, mode.yes)?, &from, &options, mode.mode(true))
-            .await?;
+    let done = pontoon_archive::restore(&asking_session(global, mode.yes)?, &from, &options, mode.mode(true))
+        .await?;
     report(&done, global)?;
     for group in &done.failed {
         note(&format!("{} {} is not restored: {}", group.kind.noun(), group.name, group.error));

@@ -3,7 +3,7 @@
 use anyhow::bail;
 use clap::Args;
 use pontoon_archive::{RewindOptions, RewindReport, RewindScope, Until};
-use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_common::{UsageError, keyspace_name};
 
 use super::place::{Access, Target, restore_point};
 use super::session::session;

@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_archive::session::{Channel, Connector};
 use pontoon_archive::{Event, Operation, Session};
-use pontoon_cluster::Endpoint;
+use pontoon_common::Endpoint;
 use tonic::Status;
 
 use crate::client::work_report::WorkReporter;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_common::{UsageError, keyspace_name};
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::{
     CancelPromotionRequest, DescribeRecoveryRequest, DescribeRecoveryResponse, PromoteRequest, PromotionCheck,

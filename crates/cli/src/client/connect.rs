@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::LocalBoxFuture;
 use pontoon_client::internal::Failover;
-use pontoon_cluster::{Endpoint, UsageError, one_line};
+use pontoon_common::{Endpoint, UsageError, one_line};
 use pontoon_kv::EtcdError;
 use pontoon_kv::internal::etcd_error;
 use pontoon_proto::metadata::STALE;

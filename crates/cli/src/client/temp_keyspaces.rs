@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use futures_util::{StreamExt as _, stream};
-use pontoon_cluster::Endpoint;
+use pontoon_common::Endpoint;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{CreateManyRequest, DeleteKeyspaceRequest, KeyspaceOutcome, NewKeyspace};

@@ -3,7 +3,7 @@
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use pontoon_cluster::random_id;
+use pontoon_common::random_id;
 use pontoon_proto::v1::console_client::ConsoleClient;
 use pontoon_proto::v1::{ReportRequest, Work};
 use tokio::runtime::Builder;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use pontoon_cluster::{HostPort, UsageError};
+use pontoon_common::{HostPort, UsageError};
 
 use super::{DevArgs, Global};
 use crate::connect::Dialer;

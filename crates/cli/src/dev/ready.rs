@@ -5,7 +5,7 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::time::Duration;
 
 use anyhow::bail;
-use pontoon_cluster::HostPort;
+use pontoon_common::HostPort;
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 

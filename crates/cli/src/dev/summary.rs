@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pontoon_cluster::HostPort;
+use pontoon_common::HostPort;
 use serde::Serialize;
 
 use super::plan::{DEFAULT_BASE_PORT, Plan};

@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 
 use anyhow::anyhow;
-use pontoon_archive::internal::{log_in, request};
 use pontoon_archive::session::Channel;
-use pontoon_cluster::{Endpoint, random_id};
+use pontoon_archive::{log_in, request};
+use pontoon_common::{Endpoint, random_id};
 use pontoon_kv::outcome;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::keyspace::v1::inspect_client::InspectClient;

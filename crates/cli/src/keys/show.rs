@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context as _, bail};
-use pontoon_cluster::{UsageError, is_unprintable};
+use pontoon_common::{UsageError, is_unprintable};
 use pontoon_proto::mvccpb::KeyValue;
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! `pontoon keyspace usage`: keys, bytes and write rate by prefix.
 
 use clap::Args;
-use pontoon_cluster::keyspace_name;
+use pontoon_common::keyspace_name;
 use pontoon_proto::keyspace::v1::{PrefixUsage, Sample, UsageRequest, UsageResponse};
 use serde::Serialize;
 

@@ -144,7 +144,7 @@ impl Watcher {
             }
         };
         let mut out = std::io::stdout().lock();
-        match writeln!(out, "{}", pontoon_cluster::escape_unprintable(&line)).and_then(|()| out.flush()) {
+        match writeln!(out, "{}", pontoon_common::escape_unprintable(&line)).and_then(|()| out.flush()) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
             Err(error) => Err(error.into()),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
-use pontoon_cluster::{UsageError, now_ms};
+use pontoon_common::{UsageError, now_ms};
 use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{

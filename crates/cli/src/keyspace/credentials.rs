@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
-use pontoon_cluster::{HostPort, UsageError, keyspace_name};
+use pontoon_common::{HostPort, UsageError, keyspace_name};
 use pontoon_proto::v1::{
     AddCertificatesRequest, KeyspaceSettings, ListStoresRequest, NewKeyspace, StoreState, StoreSummary,
 };

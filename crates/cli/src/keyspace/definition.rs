@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_common::{UsageError, keyspace_name};
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{Keyspace, KeyspaceDescription, NewKeyspace, UpdateKeyspaceRequest};
 

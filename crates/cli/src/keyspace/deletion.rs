@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::bail;
 use clap::Args;
 use pontoon_archive::GroupKind;
-use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_common::{UsageError, keyspace_name};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::logs_client::LogsClient;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::join_all;
-use pontoon_cluster::{Endpoint, HostPort, UsageError};
+use pontoon_common::{Endpoint, HostPort, UsageError};
 use pontoon_proto::v1::{
     ListKeyspacesRequest, ListKeyspacesResponse, ListStoresRequest, StoreState, StoreSummary,
 };

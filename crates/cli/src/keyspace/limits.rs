@@ -1,8 +1,8 @@
 //! The limits of a keyspace and their usage, for output.
 
-use pontoon_node::meta::numeric_limits;
 use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::{GetLimitsRequest, GetLimitsResponse, KeyspaceLimits, KeyspaceUse, ServiceClass};
+use pontoon_registry::numeric_limits;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 

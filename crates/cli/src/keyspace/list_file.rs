@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
-use pontoon_cluster::UsageError;
-use pontoon_node::meta::stored_definition;
+use pontoon_common::UsageError;
 use pontoon_proto::v1::NewKeyspace;
+use pontoon_registry::stored_definition;
 
 pub(crate) use self::entry::Entry;
 use self::entry::without_comment;

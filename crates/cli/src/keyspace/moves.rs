@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use pontoon_archive::{MoveOptions, MoveReport, MoveStage, cancel_move, move_keyspace};
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_proto::v1::ListStoresRequest;
 
 use super::move_replica;

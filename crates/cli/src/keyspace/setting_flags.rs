@@ -2,8 +2,8 @@
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use pontoon_node::meta::{KeyspaceChange, check_definition, kept_limits};
 use pontoon_proto::v1::{KeyspaceLimits, NewKeyspace, UpdateKeyspaceRequest};
+use pontoon_registry::{KeyspaceChange, check_definition, kept_limits};
 
 use super::settings::{ALIASES, RECORD_AUTHORS, SETTINGS, SWITCH, Setting};
 

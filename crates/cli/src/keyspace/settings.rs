@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
-use pontoon_node::meta::REPLICAS_MAX;
-use pontoon_node::meta::canonical_host;
 use pontoon_proto::v1::{AutoCompaction, KeyspaceLimits, KeyspaceSettings, NewKeyspace, ServiceClass};
+use pontoon_registry::{REPLICAS_MAX, canonical_host};
 use serde::Serialize;
 
 use crate::units;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use pontoon_cluster::random_entry_id;
+use pontoon_common::random_entry_id;
 use pontoon_kv::internal::log::SNAPSHOT_BYTES_MAX;
 use pontoon_kv::outcome;
 use pontoon_proto::v1::logs_client::LogsClient;

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use pontoon_cluster::recovery::Stopped;
-use pontoon_cluster::{UsageError, one_line};
+use pontoon_common::{UsageError, one_line};
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::OpenError;
 use pontoon_storage::check::{Findings, Violation, check};

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use pontoon_cluster::UsageError;
-use pontoon_cluster::internal::{self, Verdict};
+use pontoon_cluster::Verdict;
 use pontoon_cluster::recovery::Stopped;
+use pontoon_common::UsageError;
 use pontoon_kv::repair::{StoppedEngine, StoppedState};
 use pontoon_raft_core::types::GroupId;
 use serde::Serialize;
@@ -60,7 +60,7 @@ pub(super) fn file_list<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Vec
 /// Returns the outcome that a start would have with `engine`, the one in the store's `kv`.
 pub(super) fn verdict(stopped: &Stopped, engine: Option<&StoppedEngine>) -> anyhow::Result<Verdict> {
     let applied = engine.map(StoppedEngine::applied_indexes).transpose()?.unwrap_or_default();
-    let mut verdict = internal::verdict(stopped, &applied);
+    let mut verdict = pontoon_cluster::verdict(stopped, &applied);
     // The states are unknown if they have an earlier format, or if the directory holds only a log.
     let has_parts = ["kv", "meta"].iter().any(|part| stopped.dir.join(part).is_dir());
     if !has_parts || (engine.is_none() && has_earlier_format(&stopped.dir.join("kv"))) {

@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use pontoon_cluster::JoinNote;
 use pontoon_cluster::data_dir::is_gone;
 use pontoon_cluster::recovery::Stopped;
-use pontoon_cluster::{JoinNote, UsageError, one_line};
-use pontoon_node::meta::{META_GROUP, StoreRecord, StoreState};
+use pontoon_common::{UsageError, one_line};
 use pontoon_raft_core::types::ReplicaId;
+use pontoon_registry::{META_GROUP, StoreRecord, StoreState};
 use serde::Serialize;
 
 use super::damage::{Finding, findings};

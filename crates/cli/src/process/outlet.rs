@@ -12,7 +12,7 @@ use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::escape_unprintable;
+use pontoon_common::escape_unprintable;
 
 /// The capacity, in bytes, of the queue of lines that wait to be written to one output stream. Further lines
 /// are dropped.

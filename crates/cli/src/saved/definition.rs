@@ -2,7 +2,7 @@
 
 use clap::Args;
 use pontoon_archive::Overrides;
-use pontoon_node::meta::REPLICAS_MAX;
+use pontoon_registry::REPLICAS_MAX;
 
 use crate::keyspace::setting_flags::{RESTORE, SettingFlags};
 

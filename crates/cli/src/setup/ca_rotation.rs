@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_proto::v1::CertificateHealth;
 use pontoon_tls::Summary;
 use pontoon_tls::issue::Ca;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, TomlError};
 

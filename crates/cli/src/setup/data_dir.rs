@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use pontoon_cluster::JoinNote;
 use pontoon_cluster::data_dir::{Bootstrap, InitialStore, found, open_directory};
-use pontoon_cluster::{HostPort, JoinNote, UsageError, random_id, store_name};
+use pontoon_common::{HostPort, UsageError, random_id, store_name};
 use serde::Serialize;
 
 use crate::Global;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use pontoon_cluster::HostPort;
+use pontoon_common::HostPort;
 use pontoon_tls::Summary;
 use pontoon_tls::issue::BACKDATE;
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use pontoon_cluster::{HostPort, UsageError, random_u64, store_name};
+use pontoon_common::{HostPort, UsageError, random_u64, store_name};
 use pontoon_tls::issue::{Ca, LIFETIME_MAX};
 use serde::Serialize;
 

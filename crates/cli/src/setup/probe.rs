@@ -8,7 +8,7 @@ use clap::Args;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use pontoon_cluster::HostPort;
+use pontoon_common::HostPort;
 use serde::Serialize;
 use tokio::net::TcpStream;
 

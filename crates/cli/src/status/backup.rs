@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use pontoon_cluster::diagnosis::is_lag_known;
+use pontoon_common::diagnosis::is_lag_known;
 use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
 

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::{join_all, select_ok};
-use pontoon_cluster::HostPort;
-use pontoon_cluster::diagnosis::{Problem, Severity};
-use pontoon_cluster::internal::{Evidence, listed};
+use pontoon_common::HostPort;
+use pontoon_common::diagnosis::{Evidence, Problem, Severity, listed};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{HealthResponse, IdentityRequest, IdentityResponse, StoreHealth, StoreSummary};
 use pontoon_tls::{Certificate, ClientTls};

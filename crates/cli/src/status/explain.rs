@@ -7,13 +7,11 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
-use pontoon_cluster::diagnosis::{
-    Explanation, LatencySplit, Problem, Severity, Traffic, explain, hints, is_about_requests,
+use pontoon_common::diagnosis::{
+    Evidence, Explanation, LatencySplit, Problem, ProblemKind, Severity, Standing, TenantRates, Traffic,
+    explain, hints, is_about_requests, listed, tenant_rates, time,
 };
-use pontoon_cluster::internal::{
-    Evidence, ProblemKind, Standing, TenantRates, listed, proxy_variables, tenant_rates, time,
-};
-use pontoon_cluster::{UsageError, one_line};
+use pontoon_common::{UsageError, one_line, proxy_variables};
 use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use clap::Args;
-use pontoon_cluster::is_id;
+use pontoon_common::is_id;
 use pontoon_proto::v1::{ClusterStatus, GroupSummary, StoreSummary};
 
 use super::ClusterDocument;

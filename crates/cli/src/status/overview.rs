@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use pontoon_cluster::BuildInfo;
-use pontoon_cluster::diagnosis::{Problem, Severity, Verdict, is_healthy};
-use pontoon_cluster::internal::{Evidence, tenant_rates};
+use pontoon_common::BuildInfo;
+use pontoon_common::diagnosis::{Evidence, Problem, Severity, Verdict, is_healthy, tenant_rates};
 use pontoon_proto::v1::{HealthResponse, Latency, StoreHealth, StoreState, StoreSummary};
 
 use super::Size;

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_cluster::diagnosis::{Problem, Severity};
+use pontoon_common::diagnosis::{Problem, Severity};
 use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
 
@@ -364,7 +364,7 @@ fn add_owner_of_address(walk: &mut Walk, health: &HealthResponse) {
         failure.evidence.push(owner.unwrap_or_else(|| {
             format!(
                 "no store advertises this address; they advertise {}",
-                pontoon_cluster::internal::listed(&advertised)
+                pontoon_common::diagnosis::listed(&advertised)
             )
         }));
     }

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
-use pontoon_cluster::{Endpoint, HostPort, one_line};
-use pontoon_node::meta::REPLICAS_DEFAULT;
+use pontoon_common::{Endpoint, HostPort, one_line};
 use pontoon_proto::v1::{
     IdentityRequest, KickStoreRequest, LeaveRequest, ListMovesRequest, ListMovesResponse, ListStoresRequest,
     ListStoresResponse, MemberPhase, Move, StoreState, StoreSummary,
 };
+use pontoon_registry::REPLICAS_DEFAULT;
 use serde::Serialize;
 
 use crate::Global;

@@ -4,7 +4,7 @@
 use std::io::{self, BufRead, IsTerminal as _, Write};
 
 use anyhow::{Context as _, bail};
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 
 /// Obtains the user's consent to `risk`: from `--yes`, or else from a prompt.
 ///

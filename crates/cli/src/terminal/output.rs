@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, TableStyle};
-use pontoon_cluster::escape_unprintable;
+use pontoon_common::escape_unprintable;
 use serde::{Serialize, Serializer};
 
 use crate::{outlet, screen};

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::os::fd::AsFd;
 
-use pontoon_cluster::{escape_unprintable, is_unprintable};
+use pontoon_common::{escape_unprintable, is_unprintable};
 
 /// The size of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The page of `top` on a terminal.
 
-use pontoon_cluster::diagnosis::{Problem, Severity, is_healthy};
+use pontoon_common::diagnosis::{Problem, Severity, is_healthy};
 use pontoon_measure::Times;
 use pontoon_proto::v1::HealthResponse;
 

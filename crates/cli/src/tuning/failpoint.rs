@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use pontoon_node::{CrashPoint, FailureTest};
+use pontoon_node::internal::{CrashPoint, FailureTest};
 use pontoon_proto::v1::FailureTestRequest;
 use serde::Serialize;
 

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pontoon_node::meta::{GroupRecord, Registry};
 use pontoon_proto::v1::{GroupSample, HealthResponse, MemberStatus, StoreHealth};
+use pontoon_registry::{GroupRecord, Registry};
 
-use crate::diagnosis::trust;
-use crate::process::escape::escape_unprintable;
+use pontoon_common::diagnosis::trust;
+use pontoon_common::escape_unprintable;
 
 /// The fewest replicas that tolerate the stop of one.
 const REPLICATED_MIN: usize = 3;
@@ -114,9 +114,9 @@ pub fn check_stop(registry: &Registry, health: &HealthResponse, stop: Stop) -> V
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::meta_command::{Change, CreateGroup};
-    use pontoon_node::meta::{ControlCommand, GroupKind, MetaCommand, Permit, StoreRecord};
     use pontoon_proto::v1::{CertificateHealth, DiskHealth};
+    use pontoon_registry::meta_command::{Change, CreateGroup};
+    use pontoon_registry::{ControlCommand, GroupKind, MetaCommand, Permit, StoreRecord};
 
     use super::*;
 

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use pontoon_node::meta::{ControlCommand, Permit, Registry};
 use pontoon_node::{Node, ProposeError};
 use pontoon_platform::internal::now_ms;
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::HealthResponse;
+use pontoon_registry::{ControlCommand, Permit, Registry};
 use tokio::sync::watch;
 
 use super::decision::{Stop, Verdict, check_stop};
-use crate::process::escape::escape_unprintable;
 use crate::registry::change_control;
+use pontoon_common::escape_unprintable;
 
 /// The interval at which a store checks whether a permit has expired, while there is one.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);

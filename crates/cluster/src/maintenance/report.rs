@@ -5,8 +5,8 @@ use std::path::Path;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::internal::peers_where;
-use pontoon_node::meta::{Registry, StoreState};
 use pontoon_proto::v1::{DiskHealth, Lag, StoreHealth};
+use pontoon_registry::{Registry, StoreState};
 use pontoon_storage::Space;
 
 use crate::supervision::fatal_errors;

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use pontoon_node::meta::{META_GROUP, Registry};
-use pontoon_node::mover::has_more_members;
-use pontoon_node::{ChangedGroups, Node};
+use pontoon_node::Node;
+use pontoon_node::internal::ChangedGroups;
+use pontoon_node::internal::mover::has_more_members;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{META_GROUP, Registry};
 
 #[derive(Debug)]
 pub(crate) struct ChangeDetector {

@@ -6,18 +6,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pontoon_kv::consensus::{MemberChange, MemberChangeError};
-use pontoon_node::meta::internal::Wait;
-use pontoon_node::meta::meta_command::{Change, PromoteStore, ReaddressStore, RemoveStore};
-use pontoon_node::meta::{Registry, RemovalRefused, StoreRecord, StoreState, may_go};
-use pontoon_node::{Node, ProposeError, StopReason, mover};
+use pontoon_node::internal::mover;
+use pontoon_node::{Node, ProposeError, StopReason};
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::internal::Wait;
+use pontoon_registry::meta_command::{Change, PromoteStore, ReaddressStore, RemoveStore};
+use pontoon_registry::{Registry, RemovalRefused, StoreRecord, StoreState, may_go};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::handle::StoreHandle;
 use crate::membership::driver::observed;
-use crate::random::random_id;
 use crate::registry::{catch_up, change_registry};
+use pontoon_common::random_id;
 
 /// The time that a store needs to connect to its peers after it has become ready. A removal that too few connected stores
 /// forbid is checked again after this delay.

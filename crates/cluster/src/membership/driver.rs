@@ -11,13 +11,13 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_node::Node;
+pub use pontoon_node::internal::mover::is_settled;
+use pontoon_node::internal::mover::{Mover, StepThrottle, is_busy};
 use pontoon_node::internal::{alive_stores, place_leaders, report_outages};
-use pontoon_node::meta::{Observed, Registry, plan_rebuilding};
-pub use pontoon_node::mover::is_settled;
-use pontoon_node::mover::{Mover, StepThrottle, is_busy};
 use pontoon_platform::internal::now_ms;
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
+use pontoon_registry::{Observed, Registry, plan_rebuilding};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 

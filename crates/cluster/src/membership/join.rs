@@ -10,22 +10,21 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_node::meta::{Registry, RegistryMachine, StoreRecord};
+use pontoon_node::internal::RegistryMachine;
 use pontoon_node::state_machine::StateMachine as _;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::peer::features;
 use pontoon_proto::peer::v1::membership_client::MembershipClient;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::{Registry, StoreRecord};
 use pontoon_storage::{Header, LogStore};
 use pontoon_tls::ClientTls;
 use tonic::Request;
 use tonic::transport::Endpoint;
 
-use crate::net::address::HostPort;
 use crate::net::rpc;
-use crate::operator_token::OperatorToken;
-use crate::process::error::{UsageError, one_line};
+use pontoon_common::{HostPort, OperatorToken, UsageError, one_line};
 
 mod founding;
 mod note;

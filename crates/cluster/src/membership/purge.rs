@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pontoon_node::meta::{GroupRecord, Registry, Retirement};
 use pontoon_platform::time::Instant;
+use pontoon_registry::{GroupRecord, Registry, Retirement};
 
 /// The shortest interval between two scans of the deleted groups, of which there may be 100,000.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,8 +47,8 @@ impl PurgeClock {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::meta_command::{Change, CreateGroup, RetireGroup};
-    use pontoon_node::meta::{GroupKind, MetaCommand, StoreRecord};
+    use pontoon_registry::meta_command::{Change, CreateGroup, RetireGroup};
+    use pontoon_registry::{GroupKind, MetaCommand, StoreRecord};
 
     use super::*;
 

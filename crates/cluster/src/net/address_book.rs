@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use pontoon_node::Node;
-use pontoon_node::meta::{Registry, StoreRecord, StoreState};
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::{Registry, StoreRecord, StoreState};
 use pontoon_transport::Direction;
 use tokio::sync::watch;
 
-use crate::net::address::{HostPort, NamedAddress};
+use pontoon_common::{HostPort, NamedAddress};
 
 /// The time for which an unreachable store is dialled at one of its two candidate addresses before the other
 /// is tried. It covers several connection attempts with back-off.

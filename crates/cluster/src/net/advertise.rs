@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-use crate::net::address::HostPort;
+use pontoon_common::HostPort;
 
 /// Returns the address to advertise for the configured address `configured`. If that is a wildcard address, its
 /// port is kept. Its host is replaced by that of `other` (an address known to be reachable), or else by this

@@ -5,12 +5,12 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use pontoon_kv::keyspace::{HostMeaning, keyspace_of_host};
-use pontoon_node::LogDigest;
-use pontoon_node::meta::internal::SERVICE_NAMES;
-use pontoon_node::meta::{DEFAULT_NAME, GroupRecord, Registry, StoreRecord, canonical_host};
+use pontoon_node::internal::LogDigest;
+use pontoon_registry::internal::SERVICE_NAMES;
+use pontoon_registry::{DEFAULT_NAME, GroupRecord, Registry, StoreRecord, canonical_host};
 use tokio::sync::Semaphore;
 
-use crate::net::address::HostPort;
+use pontoon_common::HostPort;
 
 /// The time limit of one DNS lookup, including its wait for a permit.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -216,9 +216,9 @@ pub(crate) async fn own_host<F: Future<Output = BTreeSet<IpAddr>>>(
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::meta_command::{Change, ConfigureGroup, CreateGroup, RetireGroup};
-    use pontoon_node::meta::{GroupKind, MetaCommand, Retirement};
     use pontoon_proto::v1::SetKeyspaceRequest;
+    use pontoon_registry::meta_command::{Change, ConfigureGroup, CreateGroup, RetireGroup};
+    use pontoon_registry::{GroupKind, MetaCommand, Retirement};
 
     use super::*;
 

@@ -6,11 +6,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use pontoon_node::internal::{is_outdone, replica_health};
-use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, Registry};
-use pontoon_node::{Need, Node};
+use pontoon_node::Node;
+use pontoon_node::internal::{Need, is_outdone, replica_health};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::{DEFAULT_GROUP, META_GROUP, Registry};
 use tokio::sync::watch;
 
 use crate::handle::StoreHandle;
@@ -201,7 +201,7 @@ async fn catch_up(node: &Node, group: GroupId) {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{GroupKind, MetaCommand, StoreRecord, meta_command};
+    use pontoon_registry::{GroupKind, MetaCommand, StoreRecord, meta_command};
 
     use super::*;
 

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_platform::time::Instant;
+use pontoon_registry::{Registry, StoreRecord};
 
 /// The default of `--rebuild-after`: how long a store may be down before its replicas are rebuilt on other
 /// stores.
@@ -92,7 +92,7 @@ impl Downtime {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{GroupKind, MetaCommand, meta_command};
+    use pontoon_registry::{GroupKind, MetaCommand, meta_command};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pontoon_node::Node;
 use pontoon_node::internal::{Contact, StoreHealth, store_health};
-use pontoon_node::meta::Registry;
+use pontoon_registry::Registry;
 
 use crate::placement::readiness::has_available_group;
 
@@ -57,7 +57,7 @@ fn decide(
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::StoreRecord;
+    use pontoon_registry::StoreRecord;
 
     use super::*;
 

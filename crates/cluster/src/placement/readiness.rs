@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreRecord};
+use pontoon_registry::{GroupRecord, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreRecord};
 
 /// Returns whether any keyspace or log has a quorum on the `alive` stores.
 pub(super) fn has_available_group(registry: &Registry, alive: &BTreeSet<u64>) -> bool {
@@ -67,8 +67,8 @@ pub(super) fn rebuilding(registry: &Registry, alive: &BTreeSet<u64>) -> Option<(
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::meta_command::{Change, CreateGroup, RemoveStore};
-    use pontoon_node::meta::{GroupKind, MetaCommand};
+    use pontoon_registry::meta_command::{Change, CreateGroup, RemoveStore};
+    use pontoon_registry::{GroupKind, MetaCommand};
 
     use super::*;
 

@@ -12,7 +12,7 @@ use pontoon_node::lineage::awaits_introduction;
 use pontoon_storage::LogStore;
 
 use crate::membership::join::JoinNote;
-use crate::random::random_id;
+use pontoon_common::random_id;
 
 /// The name of the file that marks a data directory to be cleared at the next start, so that its store joins
 /// as a new one. It holds the peer address of the member that refused the directory, if that is known.
@@ -32,7 +32,6 @@ pub fn begin(dir: &Path, log: &LogStore) -> io::Result<bool> {
 ///
 /// # Errors
 /// The marker cannot be written.
-#[doc(hidden)]
 pub fn begin_through(dir: &Path, log: &LogStore, member: Option<&str>) -> io::Result<bool> {
     if !awaits_introduction(log) || !log.groups().is_empty() {
         return Ok(false);

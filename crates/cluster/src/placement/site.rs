@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_node::meta::meta_command::{Change, ReportSite};
-use pontoon_node::meta::{GroupRecord, Registry, Site};
+use pontoon_common::nearly_full_below;
 use pontoon_platform::fs;
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::time::Instant;
+use pontoon_registry::meta_command::{Change, ReportSite};
+use pontoon_registry::{GroupRecord, Registry, Site};
 
 use crate::handle::StoreHandle;
 use crate::registry::change_registry;
@@ -31,16 +32,6 @@ const WEIGHT_MIN: u64 = 64;
 const READS_PER_WRITE: u64 = 4;
 /// The most groups whose weights (size and load) a store reports to the registry.
 const WEIGHTS_MAX: usize = 32;
-/// A file system is nearly full when its free space is below its size divided by this, capped at [`NEARLY_FULL_BYTES_MAX`].
-const NEARLY_FULL_DIVISOR: u64 = 20;
-const NEARLY_FULL_BYTES_MAX: u64 = 5 << 30;
-
-/// Returns the free space below which a file system counts as nearly full. It is at least twice
-/// `reserve_bytes`, the free space at which a store stops taking writes.
-#[must_use]
-pub fn nearly_full_below(total_bytes: u64, reserve_bytes: u64) -> u64 {
-    (total_bytes / NEARLY_FULL_DIVISOR).min(NEARLY_FULL_BYTES_MAX).max(2 * reserve_bytes)
-}
 
 /// Keeps this store's placement inputs (its [`Site`]: zone, listeners, free space and heaviest groups)
 /// current in the registry.

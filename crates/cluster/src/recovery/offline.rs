@@ -1,4 +1,4 @@
-//! Recovers stopped stores. The checks and the writes are shared with the library (`pontoon_node::recovery`); this file adds the
+//! Recovers stopped stores. The checks and the writes are shared with the library (`pontoon_node::internal::recovery`); this file adds the
 //! confirmation code, the raise of revisions, and the records of the recovery.
 
 use std::collections::BTreeSet;
@@ -6,20 +6,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use pontoon_node::internal::recovery::{DirectoryPlan, RecoveryError, outcome};
-use pontoon_node::meta::{GroupRecord, META_GROUP, MetaCommand, RecoveryRecord, Registry, meta_command};
-use pontoon_node::recovery::{Fate, Forced};
-use pontoon_node::{DriverStep, Failures};
+use pontoon_node::internal::recovery::{DirectoryPlan, Fate, Forced, RecoveryError, outcome};
+use pontoon_node::internal::{DriverStep, Failures};
 use pontoon_platform::internal::now_ms;
 use pontoon_proto::v1::PlanRecoveryResponse;
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
+use pontoon_registry::{GroupRecord, META_GROUP, MetaCommand, RecoveryRecord, Registry, meta_command};
 
 use super::summary::{PlanSummary, confirmation_code, named_stores, names, planned_group};
-use crate::process::error::{UsageError, wrong_state};
-use crate::random::random_entry_id;
 use crate::replicas::force;
 use crate::startup::data_dir::is_gone;
 use crate::startup::stopped::Stopped;
+use pontoon_common::{UsageError, random_entry_id, wrong_state};
 
 /// The file in a surviving store's data directory that lists the applied recovery plans, one JSON summary per
 /// line.

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_node::internal::recovery::{Remains, decision, fate};
-use pontoon_node::meta::internal::{Decision, OnlineRecovery, RecoveryCommand};
-use pontoon_node::meta::{ClusterVersion, GroupRecord, META_GROUP, RecoveryRecord, Registry, StoreState};
-use pontoon_node::mover::is_settled;
-use pontoon_node::recovery::Fate;
-use pontoon_node::{DriverStep, Node};
+use pontoon_node::Node;
+use pontoon_node::internal::DriverStep;
+use pontoon_node::internal::mover::is_settled;
+use pontoon_node::internal::recovery::{Fate, Remains, decision, fate};
 use pontoon_platform::internal::now_ms;
 use pontoon_platform::task::in_order;
 use pontoon_proto::peer::v1::SurveyReply;
 use pontoon_proto::v1::{ApplyRecoveryRequest, PlanRecoveryResponse};
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::internal::{Decision, OnlineRecovery, RecoveryCommand};
+use pontoon_registry::{ClusterVersion, GroupRecord, META_GROUP, RecoveryRecord, Registry, StoreState};
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -290,7 +290,7 @@ pub async fn begin_recovery(
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{ReplicaRecord, ReplicaState};
+    use pontoon_registry::{ReplicaRecord, ReplicaState};
 
     use super::*;
 

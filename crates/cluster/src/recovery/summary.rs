@@ -4,15 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_node::internal::recovery::no_such_store;
-use pontoon_node::meta::{GroupRecord, Registry, StoreRecord, StoreState};
-use pontoon_node::recovery::Fate;
+use pontoon_node::internal::recovery::{Fate, no_such_store};
 use pontoon_proto::v1::{PlanRecoveryResponse, PlannedGroup, RecoveryFate};
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::{GroupRecord, Registry, StoreRecord, StoreState};
 use serde::Serialize;
 
-use crate::ids::is_id;
 use crate::replicas::force::raise_by;
+use pontoon_common::is_id;
 
 /// The effect of a recovery on one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_node::Node;
-use pontoon_node::internal::{connected_peers, recovery::left_in};
-use pontoon_node::recovery::Left;
+use pontoon_node::internal::connected_peers;
+use pontoon_node::internal::recovery::{Left, left_in};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::peer::v1::survivor_client::SurvivorClient;
 use pontoon_proto::peer::v1::survivor_server::Survivor;

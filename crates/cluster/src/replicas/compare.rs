@@ -19,7 +19,6 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use pontoon_kv::{Command, Keyspace, STATE_HASH_VERSION, StateHash, StoreError};
-use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -27,6 +26,7 @@ use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
 use pontoon_proto::peer::v1::{ReplaceRequest, StateHashOutcome, StateHashRequest};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
+use pontoon_registry::{GroupKind, GroupRecord, Registry};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -510,7 +510,7 @@ fn note(
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{ReplicaRecord, StoreRecord};
+    use pontoon_registry::{ReplicaRecord, StoreRecord};
 
     use super::*;
 

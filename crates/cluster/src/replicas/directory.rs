@@ -7,9 +7,9 @@ use pontoon_kv::internal::AccessGate;
 use pontoon_kv::keyspace::Directory;
 use pontoon_kv::log::LogState;
 use pontoon_kv::{Keyspace, Tenant};
-use pontoon_node::meta::{GroupRecord, Registry, ReplicaState};
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::{GroupRecord, Registry, ReplicaState};
 use tokio::sync::{Notify, watch};
 
 /// This store's view of the keyspaces and logs: which have an open replica here, and which stores serve the

@@ -11,13 +11,14 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use pontoon_kv::{Engine, Retention};
-use pontoon_node::meta::{DEFAULT_GROUP, GroupKind, GroupRecord, META_GROUP, Registry};
-use pontoon_node::{Need, Node};
+use pontoon_node::Node;
+use pontoon_node::internal::Need;
 use pontoon_platform::task::in_order;
 use pontoon_proto::peer::v1::dormant_client::DormantClient;
 use pontoon_proto::peer::v1::dormant_server::Dormant;
 use pontoon_proto::peer::v1::{PositionsReply, PositionsRequest};
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::{DEFAULT_GROUP, GroupKind, GroupRecord, META_GROUP, Registry};
 use tonic::{Request, Response, Status};
 
 use crate::handle::StoreHandle;

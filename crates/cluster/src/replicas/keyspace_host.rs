@@ -1,14 +1,15 @@
-//! The server's side of the reconciler (`pontoon_node::reconcile`): keyspaces and logs in the engine, and their directory.
+//! The server's side of the reconciler (`pontoon_node::internal::reconcile`): keyspaces and logs in the engine, and their directory.
 
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use pontoon_kv::Engine;
-use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
-use pontoon_node::reconcile::{Event, Host, HostError, Placed, open_replicas};
+use pontoon_node::Node;
+use pontoon_node::internal::Need;
+use pontoon_node::internal::reconcile::{Event, Host, HostError, Placed, open_replicas};
 use pontoon_node::state_machine::{MachineError, StateMachine};
-use pontoon_node::{Need, Node};
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{GroupKind, GroupRecord, Registry};
 
 use crate::handle::Components;
 use crate::handle::StoreHandle;
@@ -108,7 +109,7 @@ fn open_machine(
         GroupKind::Kv | GroupKind::Meta => {
             let mut machine = engine.open_keyspace(record.id())?;
             // The audit log must stay writable on a full disk, because deleting a keyspace requires an audit record.
-            if record.name == pontoon_node::meta::AUDIT_NAME {
+            if record.name == pontoon_registry::AUDIT_NAME {
                 machine.admit_all_on_full_disk();
             }
             let hosted = Hosted::Kv(machine.keyspace());

@@ -1,16 +1,17 @@
-//! The server's side of removing deleted groups from the files (`pontoon_node::purge`): the engine, and the quarantines.
+//! The server's side of removing deleted groups from the files (`pontoon_node::internal::purge`): the engine, and the quarantines.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_kv::Engine;
-use pontoon_node::meta::Registry;
-use pontoon_node::{Node, purge};
+use pontoon_node::Node;
+use pontoon_node::internal::purge;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::v1::StorePurges;
 use pontoon_proto::v1::store_purges::State;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::Registry;
 use tokio::sync::watch;
 
 use crate::handle::StoreHandle;

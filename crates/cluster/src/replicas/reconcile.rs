@@ -1,5 +1,5 @@
 //! The task that makes a server's store follow the registry: it dials peers at their advertised addresses, announces this store,
-//! reopens failed replicas, and runs the reconciler of replicas (`pontoon_node::reconcile`).
+//! reopens failed replicas, and runs the reconciler of replicas (`pontoon_node::internal::reconcile`).
 //!
 //! A store that returns at another address advertises it in its handshake, and its peers dial that address at once. The registry
 //! is updated later.
@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
-use pontoon_node::meta::{META_GROUP, Registry, StoreRecord, StoreState, meta_command};
-use pontoon_node::reconcile::{self, Host};
-use pontoon_node::{DriverStep, LogDigest};
+use pontoon_node::internal::reconcile::Host;
+use pontoon_node::internal::{DriverStep, LogDigest, reconcile};
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::{META_GROUP, Registry, StoreRecord, StoreState, meta_command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

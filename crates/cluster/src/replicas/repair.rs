@@ -24,11 +24,11 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use pontoon_kv::StoreError;
 use pontoon_kv::repair::{Damage, DamagedState};
-use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
-use pontoon_node::{LogDamage, LogDigest};
+use pontoon_node::internal::{LogDamage, LogDigest};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
+use pontoon_registry::{GroupKind, META_GROUP, Registry};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -55,7 +55,6 @@ static DAMAGED: LogDigest = LogDigest::new("more states on this store are damage
 static REPAIRED: LogDigest = LogDigest::new("more damaged states are repaired");
 
 /// The task that finds and repairs the damaged data of a store.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Repairer {
     /// This store.

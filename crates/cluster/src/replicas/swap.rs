@@ -4,7 +4,8 @@
 use futures_util::future::join_all;
 use pontoon_kv::StoreError;
 use pontoon_kv::repair::Damage;
-use pontoon_node::{LogDigest, Need, Node};
+use pontoon_node::Node;
+use pontoon_node::internal::{LogDigest, Need};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 

@@ -6,20 +6,18 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use pontoon_kv::{Engine, EngineOptions};
-use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_node::internal::{DriverStep, Failures, RegistryMachine};
 use pontoon_node::state_machine::StateMachine as _;
-use pontoon_node::{DriverStep, Failures};
 use pontoon_platform::task::spawn_blocking;
+use pontoon_registry::Registry;
 use pontoon_storage::{Header, LogStore};
 use pontoon_tls::ClientTls;
 use tokio::sync::watch;
 
 use crate::membership::join::{Granted, JoinNote, establish, request_join_with_token};
-use crate::operator_token::OperatorToken;
-use crate::process::error::UsageError;
-use crate::random::random_u64;
 use crate::startup::data_dir::{Bootstrap, found, wrong_state};
 use crate::startup::states;
+use pontoon_common::{OperatorToken, UsageError, random_u64};
 
 /// The parts of a store's configuration that decide which store its data directory belongs to.
 pub trait Identity {

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use pontoon_kv::internal::{is_full, release_ballast};
-use pontoon_node::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord};
+use pontoon_node::internal::RegistryMachine;
 use pontoon_node::state_machine::StateMachine as _;
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::{META_GROUP, Registry, StoreRecord};
 use pontoon_storage::disk::make_directory;
 use pontoon_storage::internal::open_approved;
 use pontoon_storage::{Header, LogStore, OpenError, Options};
 
-use crate::net::address::HostPort;
-use crate::process::error::UsageError;
-pub use crate::process::error::wrong_state;
-use crate::random::random_u64;
 use crate::startup::{privacy, stopped};
+use pontoon_common::random_u64;
+pub use pontoon_common::wrong_state;
+use pontoon_common::{HostPort, UsageError};
 
 /// The initial members of a new cluster, with their ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,7 +181,7 @@ pub fn found(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::error::exit_code;
+    use pontoon_common::exit_code;
 
     #[test]
     fn only_a_lack_of_space_releases_the_ballast_although_the_disk_reports_enough() {

@@ -9,10 +9,10 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-use pontoon_node::meta::META_GROUP;
 use pontoon_platform::fs;
 use pontoon_raft_core::log_view::{LogReadError, LogView as _};
 use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, Payload, ReplicaId};
+use pontoon_registry::META_GROUP;
 use pontoon_storage::{GroupState, LogStore};
 
 /// The file with which an operator lets a store start once although keyspaces have lost writes.

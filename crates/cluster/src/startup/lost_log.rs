@@ -13,7 +13,7 @@ use pontoon_storage::disk::make_directory;
 
 use super::data_dir::is_gone;
 use crate::membership::join::JoinNote;
-use crate::random::random_id;
+use pontoon_common::random_id;
 
 /// The file that marks a data directory whose quarantine is not complete.
 const MARKER: &str = "LOG_LOST";
@@ -23,7 +23,6 @@ const QUARANTINE: &str = "damaged";
 
 /// Returns whether the error proves a loss of data. An operator can fix the other errors without a loss, for example
 /// by mounting the right disk.
-#[doc(hidden)]
 #[must_use]
 pub fn is_lost(error: &OpenError) -> bool {
     matches!(

@@ -9,13 +9,13 @@ use anyhow::Context as _;
 use pontoon_kv::repair::Damage;
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::Node;
-use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_raft_core::types::{GroupId, LogIndex};
+use pontoon_registry::{META_GROUP, Registry};
 use pontoon_storage::LogStore;
 
 use super::losses::{self, Loss, is_only_replica};
-use crate::process::error::UsageError;
+use pontoon_common::UsageError;
 
 /// The polling interval of the key-value engine's background maintenance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

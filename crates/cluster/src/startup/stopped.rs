@@ -6,17 +6,16 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use pontoon_kv::repair::StoppedEngine;
-use pontoon_node::internal::recovery::{ReplayedRegistry, Survivor};
-use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
-use pontoon_node::recovery::Left;
+use pontoon_node::internal::recovery::{Left, ReplayedRegistry, Survivor};
 use pontoon_node::state_machine::MachineError;
 use pontoon_raft_core::types::{GroupId, LogIndex};
+use pontoon_registry::{GroupKind, META_GROUP, Registry};
 use pontoon_storage::OpenError;
 use pontoon_storage::internal::{DryRun, dry_run};
 use pontoon_storage::records::{GroupRecords, StoreRecords};
 
 use super::losses::{self, Loss, Verdict, is_alone};
-use crate::process::error::{UsageError, wrong_state};
+use pontoon_common::{UsageError, wrong_state};
 
 /// The data read from the data directory of a stopped store.
 #[derive(Debug)]
@@ -121,7 +120,6 @@ impl Stopped {
     }
 
     /// Like [`group_names`](Self::group_names), for a store whose log cannot be read.
-    #[doc(hidden)]
     #[must_use]
     pub fn names_in(registry: &Registry) -> BTreeMap<GroupId, (String, &'static str)> {
         let kind = |kind: i32| match GroupKind::try_from(kind) {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use pontoon_kv::Engine;
 use pontoon_node::Node;
-use pontoon_node::meta::META_GROUP;
 use pontoon_platform::task::in_order;
+use pontoon_registry::META_GROUP;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

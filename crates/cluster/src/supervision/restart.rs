@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::process::error::{exit_code, one_line};
 use crate::supervision::shutdown;
+use pontoon_common::{exit_code, one_line};
 
 /// The environment variable that passes the restart history to the next process. It does not collide with any flag.
 const VARIABLE: &str = "PONTOON_STARTED_ANEW";
@@ -166,7 +166,7 @@ mod tests {
     use anyhow::anyhow;
 
     use super::*;
-    use crate::UsageError;
+    use pontoon_common::UsageError;
 
     #[test]
     fn a_process_inherits_the_restart_history() {

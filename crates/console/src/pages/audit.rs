@@ -4,10 +4,10 @@
 //! is one key range.
 
 use axum::extract::State;
-use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::mvccpb::KeyValue;
+use pontoon_registry::AUDIT_NAME;
 use serde::Serialize;
 use serde_json::Value;
 use tonic::Code;

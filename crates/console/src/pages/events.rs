@@ -1,7 +1,7 @@
 //! The timeline of the cluster or of one tenant, newest event first.
 
 use axum::extract::State;
-use pontoon_cluster::internal::Event;
+use pontoon_common::Event;
 use pontoon_proto::v1::ListEventsRequest;
 use pontoon_proto::v1::timeline_client::TimelineClient;
 use serde::Serialize;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
-use pontoon_cluster::diagnosis::{self, Problem, Severity};
-use pontoon_cluster::internal::Evidence;
-use pontoon_node::meta::AUDIT_NAME;
+use pontoon_common::diagnosis;
+use pontoon_common::diagnosis::{Evidence, Problem, Severity};
 use pontoon_proto::v1::{self as api, MemberPhase, MemberStatus};
+use pontoon_registry::AUDIT_NAME;
 use serde::Serialize;
 use tonic::Status;
 

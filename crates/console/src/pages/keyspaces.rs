@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use axum::extract::State;
 use futures_util::future::join_all;
-use pontoon_cluster::diagnosis::Verdict;
+use pontoon_common::diagnosis::Verdict;
 use pontoon_proto::v1::{
     FiguresRequest, FiguresResponse, HealthRequest, Keyspace, KeyspaceCondition, ListKeyspacesRequest,
     StoreState, StoreSummary,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_node::meta::numeric_limits;
 use pontoon_proto::v1::{KeyspaceLimits, ServiceClass};
+use pontoon_registry::numeric_limits;
 use serde::{Deserialize, Serialize};
 
 /// A keyspace's limits in JSON. In a response, `null` means that the limit is not set. In a request, an

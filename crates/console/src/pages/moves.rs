@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use axum::extract::State;
 use axum::http::StatusCode;
 use futures_util::future::join_all;
-use pontoon_cluster::internal::WorkKind;
+use pontoon_common::WorkKind;
 use pontoon_proto::v1::{self as api, MemberPhase, StoreState, StoreSummary};
 use serde::Serialize;
 

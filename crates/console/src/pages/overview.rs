@@ -1,8 +1,7 @@
 //! The cluster's problems and the state of each store.
 
 use axum::extract::State;
-use pontoon_cluster::diagnosis::{Explanation, Problem, Severity, Verdict};
-use pontoon_cluster::internal::{TenantRates, tenant_rates};
+use pontoon_common::diagnosis::{Explanation, Problem, Severity, TenantRates, Verdict, tenant_rates};
 use pontoon_proto::v1::{self as api, HealthRequest};
 use serde::Serialize;
 

@@ -11,12 +11,12 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use pontoon_archive::{BackupLocation, Event, RestoreOptions, RewindOptions, RewindReport, Session, Until};
-use pontoon_cluster::{keyspace_name, now_ms};
+use pontoon_common::{keyspace_name, now_ms};
 use pontoon_gateway::Caller as Operator;
 use pontoon_kv::EtcdError;
 use pontoon_kv::internal::etcd_error;
-use pontoon_node::meta::OperatorRole;
 use pontoon_proto::etcdserverpb::RangeRequest;
+use pontoon_registry::OperatorRole;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
@@ -228,7 +228,10 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
     let job = site.console.0.jobs.start(&operator, {
         let site = site.clone();
         async move || {
-            let mut report = pontoon_archive::restore(&session, &location, &options).await?;
+            let mut report = pontoon_archive::restore(&session, &location, &options, pontoon_archive::RestoreMode::default()).await?;
+            if let Some(failure) = report.failure() {
+                return Err(pontoon_archive::Error::Failed(failure).into());
+            }
             site.console.0.tables.clear();
             let reached =
                 report.groups.pop().ok_or_else(|| Status::internal("the restore reported no keyspace"))?;

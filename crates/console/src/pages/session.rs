@@ -1,7 +1,7 @@
 //! The caller's login and role, and the identity of the store.
 
 use axum::extract::State;
-use pontoon_node::meta::OperatorRole;
+use pontoon_registry::OperatorRole;
 use serde::Serialize;
 use tonic::Code;
 

@@ -2,8 +2,8 @@
 
 use axum::body::Bytes;
 use axum::extract::State;
-use pontoon_node::meta::KeyspaceChange;
 use pontoon_proto::v1 as api;
+use pontoon_registry::KeyspaceChange;
 use serde::{Deserialize, Serialize};
 
 use super::actions::Done;

@@ -1,7 +1,7 @@
 //! The overview's ranking of the fullest keyspaces.
 
 use axum::extract::State;
-use pontoon_node::meta::AUDIT_NAME;
+use pontoon_registry::AUDIT_NAME;
 use serde::Serialize;
 use tonic::Status;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_cluster::diagnosis::Traffic;
+use pontoon_common::diagnosis::Traffic;
 use pontoon_proto::v1::{HealthResponse, KeyspaceTraffic, TrafficPoint};
 use serde::Serialize;
 

@@ -37,5 +37,5 @@ fn text(path: &Path) -> &str {
 
 /// The current time, as `--at` takes it.
 fn now() -> String {
-    pontoon_archive::format_time(pontoon_cluster::now_ms())
+    pontoon_archive::format_time(pontoon_common::now_ms())
 }

@@ -19,9 +19,9 @@ use futures_util::future::BoxFuture;
 use pontoon_cluster::StoreHandle;
 use pontoon_cluster::{JoinAttempt, JoinAudit};
 use pontoon_kv::outcome;
-use pontoon_node::meta::{MetaReply, OperatorRole};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_registry::{MetaReply, OperatorRole};
 use prost::Message as _;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::Instant;
@@ -232,14 +232,12 @@ impl AuditLog {
     }
 
     /// Returns the timeline, which shares the audit log's storage.
-    #[doc(hidden)]
     #[must_use]
     pub fn timeline(&self) -> Timeline {
         Timeline(Arc::clone(&self.log))
     }
 
     /// Returns the number of records that `--audit-log` could not take, and the error of the latest write if that has failed.
-    #[doc(hidden)]
     #[must_use]
     pub fn unwritten(&self) -> (u64, String) {
         self.log.unwritten.lock().unwrap_or_else(PoisonError::into_inner).clone()

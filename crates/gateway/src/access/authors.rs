@@ -8,7 +8,7 @@ use std::sync::Arc;
 use http::Request;
 use pontoon_kv::keyspace::{HiddenKeyspace, with_name};
 use pontoon_kv::{CertificateUser, ClientIdentity};
-use pontoon_node::meta::{AUDIT_NAME, OperatorRole};
+use pontoon_registry::{AUDIT_NAME, OperatorRole};
 use pontoon_tls::ConnectionInfo;
 
 use crate::access::callers::Caller;

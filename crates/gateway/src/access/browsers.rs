@@ -9,7 +9,7 @@ use std::sync::Arc;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::uri::Authority;
 use http::{Request, StatusCode, Version};
-use pontoon_node::meta::{Registry, canonical_host};
+use pontoon_registry::{Registry, canonical_host};
 use pontoon_tls::ConnectionInfo;
 use tokio::sync::watch;
 

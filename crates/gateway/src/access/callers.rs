@@ -9,10 +9,10 @@
 use std::sync::Arc;
 
 use http::{Extensions, HeaderMap, HeaderValue};
-use pontoon_cluster::{OperatorToken, now_ms};
+use pontoon_common::{OperatorToken, now_ms};
 use pontoon_kv::CertificateUser;
-use pontoon_node::meta::{GroupRecord, OperatorRecord, OperatorRole, Registry};
 use pontoon_proto::metadata::FORWARDED;
+use pontoon_registry::{GroupRecord, OperatorRecord, OperatorRole, Registry};
 use pontoon_tls::{ConnectionInfo, PeerCertificate};
 use tonic::Status;
 

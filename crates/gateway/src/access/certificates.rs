@@ -1,10 +1,10 @@
 //! Checks a connection's certificate again for each request, because a connection outlives its handshake.
 
 use http::Request;
-use pontoon_kv::FailureCause;
 use pontoon_kv::keyspace::with_name;
-use pontoon_node::meta::Registry;
+use pontoon_proto::FailureCause;
 use pontoon_proto::metadata::NOT_SERVED;
+use pontoon_registry::Registry;
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
 use tonic::metadata::MetadataValue;

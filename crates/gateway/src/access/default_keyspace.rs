@@ -8,12 +8,12 @@ use std::time::Duration;
 use http::{HeaderValue, Request};
 use pontoon_cluster::StoreHandle;
 use pontoon_kv::{CertificateUser, Keyspace, outcome};
-use pontoon_node::Need;
-use pontoon_node::meta::{DEFAULT_GROUP, DEFAULT_NAME};
+use pontoon_node::internal::Need;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::{AuthStatusRequest, AuthUserListRequest};
 use pontoon_proto::metadata::{FORWARDED, KEYSPACE};
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::{DEFAULT_GROUP, DEFAULT_NAME};
 use tokio::time::timeout;
 use tonic::Status;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use pontoon_cluster::diagnosis::security::KEYSPACE_CERTIFICATE;
-use pontoon_node::meta::{OperatorRole, Operators, Registry, TokenRecord};
+use pontoon_common::diagnosis::security::KEYSPACE_CERTIFICATE;
 use pontoon_proto::v1::{KeyspaceCertificate, StoreWarning, StoreWarningKind as Kind};
+use pontoon_registry::{OperatorRole, Operators, Registry, TokenRecord};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -172,7 +172,7 @@ impl Collector for ExpiryMetrics {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::OperatorRecord;
+    use pontoon_registry::OperatorRecord;
 
     use super::*;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_cluster::StoreHandle;
-use pontoon_cluster::internal::warning_line;
-use pontoon_cluster::now_ms;
+use pontoon_common::diagnosis::warning_line;
+use pontoon_common::now_ms;
 use pontoon_proto::v1::{StoreWarning, StoreWarningKind as Kind};
 use pontoon_tls::ServerTls;
 use pontoon_tls::internal::reload_error;
@@ -69,7 +69,6 @@ impl Exposure {
 
     /// The same warnings with their kinds, and those about failed reloads. Commands before 0.4 would take the lines of these for
     /// an open admin API.
-    #[doc(hidden)]
     #[must_use]
     pub fn typed_warnings(&self) -> Vec<StoreWarning> {
         let listeners =

@@ -9,9 +9,9 @@ use futures_util::future::BoxFuture;
 use http::Extensions;
 use pontoon_kv::internal::{Authorization, Authorizer};
 use pontoon_kv::outcome;
-use pontoon_node::meta::{ClusterVersion, Registry};
 use pontoon_proto::metadata::ACCESS_REVISION;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{ClusterVersion, Registry};
 use tokio::sync::watch;
 use tonic::Status;
 

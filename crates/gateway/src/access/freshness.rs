@@ -6,12 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_cluster::StoreHandle;
-use pontoon_cluster::internal::change_access;
+use pontoon_cluster::{StoreHandle, change_access};
 use pontoon_kv::outcome;
-use pontoon_node::meta::internal::AccessCommand;
-use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_platform::task::in_order;
+use pontoon_registry::internal::AccessCommand;
+use pontoon_registry::{META_GROUP, Registry};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 

@@ -14,14 +14,14 @@ use bytes::{Buf as _, Bytes};
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
-use pontoon_cluster::now_ms;
+use pontoon_common::now_ms;
 use pontoon_kv::internal::Authorizer;
 use pontoon_kv::keyspace::{BoundKeyspace, DialledHost, HostMeaning, with_name};
-use pontoon_node::meta::{ClusterVersion, Registry};
 use pontoon_platform::task::in_order;
 use pontoon_proto::framing::{PREFIX_BYTES, message_bytes};
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{ClusterVersion, Registry};
 use tonic::Status;
 use tonic::body::Body;
 

@@ -19,7 +19,7 @@ use pontoon_cluster::StoreHandle;
 use pontoon_kv::internal::Authorization;
 use pontoon_kv::keyspace::{HiddenKeyspace, names_one, with_name};
 use pontoon_kv::outcome;
-use pontoon_node::meta::{META_GROUP, Registry};
+use pontoon_registry::{META_GROUP, Registry};
 use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::watch;

@@ -3,8 +3,8 @@
 use http::Request;
 use pontoon_cluster::hosts::{is_ambiguous, is_presumed_default, meaning};
 use pontoon_kv::keyspace::{AnyAddress, BoundKeyspace, DialledHost, HostMeaning, keyspace_of_host};
-use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::KEYSPACE;
+use pontoon_registry::Registry;
 use pontoon_tls::ConnectionInfo;
 use pontoon_tls::internal::ListedHosts;
 

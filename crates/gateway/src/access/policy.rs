@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use http::{Extensions, HeaderMap, Request};
-use pontoon_cluster::OperatorToken;
 use pontoon_cluster::StoreHandle;
-use pontoon_kv::FailureCause;
+use pontoon_common::OperatorToken;
 use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, names_one, with_name};
-use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, GroupRecord, OperatorRole, Registry};
+use pontoon_proto::FailureCause;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::{AUDIT_NAME, DEFAULT_GROUP, GroupRecord, OperatorRole, Registry};
 use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, PeerCertificate};
 use tokio::sync::watch;

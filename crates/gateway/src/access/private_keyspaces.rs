@@ -8,8 +8,8 @@
 use http::header::HeaderValue;
 use http::{Extensions, Request};
 use pontoon_kv::keyspace::{BoundKeyspace, DialledHost, HiddenKeyspace, names_one, with_name};
-use pontoon_node::meta::{AUDIT_NAME, GroupKind, GroupRecord, OperatorRole, Registry};
 use pontoon_proto::metadata::{KEYSPACE, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD};
+use pontoon_registry::{AUDIT_NAME, GroupKind, GroupRecord, OperatorRole, Registry};
 use pontoon_tls::ConnectionInfo;
 
 use crate::access::callers::{Authentication, Caller, identify};

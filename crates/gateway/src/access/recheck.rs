@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use pontoon_node::meta::Registry;
 use pontoon_platform::task::in_order;
+use pontoon_registry::Registry;
 use tokio::sync::watch;
 
 /// Notifies running calls that their caller may have lost a permission.

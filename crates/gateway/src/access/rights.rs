@@ -1,7 +1,7 @@
 //! The roles that a call can need once the cluster has operators. `protocol/methods.rs` assigns them to the calls that affect more than
 //! the keyspace that they are sent to.
 
-use pontoon_node::meta::OperatorRole;
+use pontoon_registry::OperatorRole;
 
 /// The minimum role for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

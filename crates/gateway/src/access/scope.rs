@@ -6,8 +6,8 @@ use std::sync::Arc;
 use http::{Extensions, HeaderMap, Request};
 use pontoon_kv::keyspace::{DialledHost, name_in_errors, with_name};
 use pontoon_kv::{CertificateUser, outcome};
-use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::FORWARDED;
+use pontoon_registry::Registry;
 use pontoon_tls::ConnectionInfo;
 use pontoon_tls::internal::ListedHosts;
 use tonic::Status;
@@ -107,9 +107,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use pontoon_kv::keyspace::BoundKeyspace;
-    use pontoon_node::meta::meta_command::{Change, CreateGroup};
-    use pontoon_node::meta::{GroupKind, MetaCommand, StoreRecord};
     use pontoon_proto::metadata::KEYSPACE;
+    use pontoon_registry::meta_command::{Change, CreateGroup};
+    use pontoon_registry::{GroupKind, MetaCommand, StoreRecord};
     use pontoon_tls::PeerCertificate;
 
     use super::*;

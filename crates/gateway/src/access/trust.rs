@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use pontoon_cluster::diagnosis::FailureCause;
-use pontoon_cluster::{hosts, now_ms};
+use pontoon_cluster::hosts;
+use pontoon_common::now_ms;
 use pontoon_kv::keyspace::{HostMeaning, keyspace_of_host};
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::{CertificateRecord, Registry};
+use pontoon_proto::FailureCause;
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::internal::Tenants;
+use pontoon_registry::{CertificateRecord, Registry};
 use pontoon_tls::{Accepted, KeyspaceTrust, RefusedHandshake, Sha256, Summary};
 use tokio::sync::watch;
 

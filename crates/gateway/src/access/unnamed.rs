@@ -2,7 +2,7 @@
 
 use http::Request;
 use pontoon_kv::keyspace::{DialledHost, HostMeaning, ambiguous, names_one};
-use pontoon_node::meta::{GroupKind, OperatorRole};
+use pontoon_registry::{GroupKind, OperatorRole};
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
 

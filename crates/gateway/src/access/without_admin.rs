@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::Request;
 use pontoon_cluster::UnannouncedJoins;
-use pontoon_cluster::internal::NO_ADMIN_METADATA;
+use pontoon_common::NO_ADMIN_METADATA;
 use pontoon_kv::EtcdError;
 use pontoon_kv::keyspace::{DEFAULT_KEYSPACE, with_name};
 use pontoon_tls::ConnectionInfo;

@@ -82,7 +82,7 @@ mod tests {
                 .iter()
                 .map(|pool| Pool::new(pool.name, Size::of(0, 0)))
                 .collect(),
-            rejections: pontoon_node::overload_rejections().collect(),
+            rejections: pontoon_node::internal::overload_rejections().collect(),
         };
         let mut registry = Registry::with_prefix("pontoon");
         registry.register_collector(Box::new(metrics));

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use http::{Request, Response};
-use pontoon_http2::internal::Client;
+use pontoon_http2::Client;
 use pontoon_kv::outcome;
-use pontoon_node::meta::Registry;
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::Registry;
 use pontoon_transport::Transport;
 use pontoon_transport::internal::dial_tunnel;
 use tokio::sync::watch;

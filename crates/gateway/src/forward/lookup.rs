@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use pontoon_cluster::StoreHandle;
 use pontoon_kv::outcome;
-use pontoon_node::meta::{GroupKind, META_GROUP};
+use pontoon_registry::{GroupKind, META_GROUP};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;

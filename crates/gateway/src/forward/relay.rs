@@ -5,9 +5,9 @@ use std::sync::Arc;
 use pontoon_kv::FastPathResponse;
 use pontoon_kv::internal::Authorization;
 use pontoon_node::Node;
-use pontoon_node::meta::{OperatorRole, Registry};
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_raft_core::types::StoreId;
+use pontoon_registry::{OperatorRole, Registry};
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
@@ -69,7 +69,6 @@ impl Relay {
 
     /// Returns a channel for a client's call to the log `name`. Like a call to a keyspace, it goes to one of the `stores` after
     /// another while that is safe, and its response is charged to the running request.
-    #[doc(hidden)]
     pub fn log_channel(
         &self,
         dialer: &StoreDialer,

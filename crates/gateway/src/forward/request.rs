@@ -125,7 +125,7 @@ mod tests {
     use std::future::poll_fn;
 
     use http_body::Body as _;
-    use pontoon_http2::internal::{Client, EncodedHead};
+    use pontoon_http2::{Client, EncodedHead};
 
     use super::*;
 

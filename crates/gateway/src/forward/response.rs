@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use http_body::Frame;
-use pontoon_http2::internal::{Allowance, CallError, Reply, WIDE_WINDOW_BYTES};
+use pontoon_http2::{Allowance, CallError, Reply, WIDE_WINDOW_BYTES};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -110,7 +110,7 @@ impl http_body::Body for ForwardedBody {
 #[cfg(test)]
 mod tests {
     use pontoon_flow::tenant_pool::Size;
-    use pontoon_http2::internal::NARROW_WINDOW_BYTES;
+    use pontoon_http2::NARROW_WINDOW_BYTES;
 
     use super::*;
     use crate::admission::{Account, Pool};

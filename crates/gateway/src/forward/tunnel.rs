@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
-use pontoon_http2::internal::{CallError, Client, EncodedHead, Reply};
+use pontoon_http2::{CallError, Client, EncodedHead, Reply};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use http::{HeaderName, HeaderValue, Request, Response};
-use pontoon_http2::internal::EncodedHead;
+use pontoon_http2::EncodedHead;
 use pontoon_kv::internal::Authorization;
 use pontoon_kv::keyspace::dialled_address;
 use pontoon_kv::{CertificateUser, ClientIdentity, FastPathResponse, outcome};

@@ -1,6 +1,6 @@
 //! Metrics for the lag of continuous backups, and of a standby.
 
-use pontoon_cluster::internal::{RestorableTime, WorkKind};
+use pontoon_common::{RestorableTime, WorkKind};
 use pontoon_kv::Engine;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};

@@ -5,9 +5,9 @@
 
 use pontoon_cluster::placement::probed_group;
 use pontoon_kv::{Engine, Keyspace};
-use pontoon_node::meta::DEFAULT_GROUP;
 use pontoon_node::{Node, ReadError};
 use pontoon_proto::etcdserverpb::{AlarmType, RangeRequest};
+use pontoon_registry::DEFAULT_GROUP;
 
 /// The query parameters of `/health`.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::fmt::Error;
 use std::sync::Arc;
 
 use pontoon_cluster::StoreHandle;
-use pontoon_cluster::diagnosis::locked_out_clients;
+use pontoon_common::diagnosis::locked_out_clients;
 use pontoon_proto::v1::{HealthResponse, StoreHealth};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};

@@ -10,8 +10,8 @@ use axum::routing::get;
 use pontoon_cluster::StoreHandle;
 use pontoon_cluster::fatal_errors;
 use pontoon_cluster::placement::CatchUp;
-use pontoon_node::meta::DEFAULT_GROUP;
 use pontoon_proto::etcdserverpb::AlarmType;
+use pontoon_registry::DEFAULT_GROUP;
 
 use super::etcd::read_here;
 use crate::listener::stage::Stages;

@@ -1,7 +1,7 @@
 //! `pontoon_build_info`, and the standard `process_*` metrics that come from `/proc/self/stat`. `metrics.rs` has resident
 //! memory and open files.
 
-use pontoon_cluster::BuildInfo;
+use pontoon_common::BuildInfo;
 use procfs_core::process::Stat;
 use procfs_core::{ExplicitSystemInfo, FromRead as _, FromReadSI as _, KernelStats};
 use prometheus_client::collector::Collector;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use http::Request;
 use pontoon_flow::Class;
-use pontoon_http2::internal::EncodedHead;
+use pontoon_http2::EncodedHead;
 use pontoon_kv::SmallCall;
 use pontoon_kv::keyspace::{BoundKeyspace, note_authority};
 use tonic::Status;

@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_cluster::internal::unfitness;
+use pontoon_cluster::unfitness;
 use pontoon_node::Node;
 use pontoon_node::internal::{StoreHealth, store_health, test_disk};
-use pontoon_node::meta::StoreRecord;
+use pontoon_registry::StoreRecord;
 use pontoon_transport::internal::probe;
 use tokio::time::Instant;
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use http::uri::Authority;
 use pontoon_cluster::StoreHandle;
-use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_proto::v1::ShedConnectionsResponse;
+use pontoon_registry::{Registry, StoreRecord};
 use tokio::sync::watch;
 
 use crate::listener::dismissal::Dismissal;

@@ -391,7 +391,6 @@ impl ClientServer {
     }
 
     /// Serves the clients of a simulation until `stop` is cancelled.
-    #[doc(hidden)]
     pub fn serve_in_memory(
         self,
         pipes: BoxStream<'static, DuplexStream>,
@@ -408,7 +407,6 @@ impl ClientServer {
     }
 
     /// Serves `routes` on a separate port until `stop` is cancelled, and charges the requests' memory to this store's pools.
-    #[doc(hidden)]
     pub fn serve_pages(
         &self,
         listener: TcpListener,

@@ -240,7 +240,7 @@ pub(crate) fn of<B>(request: &Request<B>) -> &'static GrpcMethod {
 mod tests {
     use std::collections::BTreeSet;
 
-    use pontoon_node::meta::OperatorRole;
+    use pontoon_registry::OperatorRole;
     use prost::Message as _;
     use prost_types::FileDescriptorSet;
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pontoon_kv::FailureCause;
+use pontoon_proto::FailureCause;
 use pontoon_proto::v1::{ClientRecord, FailureCount};
 use pontoon_raft_core::types::GroupId;
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::diagnosis::FailureCause;
+use pontoon_proto::FailureCause;
 use pontoon_proto::v1::{ClientRecord, FailureCount, KeyspaceTraffic, SelfReport, TrafficPoint};
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::GroupId;

@@ -7,14 +7,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use pontoon_cluster::StoreHandle;
-use pontoon_cluster::diagnosis::Explanation;
-use pontoon_cluster::diagnosis::{REQUEST_SLOTS, WATCHER_SLOTS};
+use pontoon_common::diagnosis::{Explanation, REQUEST_SLOTS, WATCHER_SLOTS};
 use pontoon_measure::Times;
-use pontoon_node::ChangedGroups;
-use pontoon_node::meta::Registry;
+use pontoon_node::internal::ChangedGroups;
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex};
+use pontoon_registry::Registry;
 
 use crate::telemetry::cpu::{CpuClock, Totals};
 use crate::telemetry::latency::{Effect, RequestTimes};
@@ -200,7 +199,6 @@ impl RecentStats {
     }
 
     /// Returns what the store remembers of refused clients, of new credentials, and of those of the keyspace `named`.
-    #[doc(hidden)]
     pub fn clients(&self, registry: &Registry, named: Option<GroupId>) -> Vec<api::ClientRecord> {
         let name_of =
             |group| Some(registry.group(group).filter(|record| record.retired.is_none())?.name.clone());
@@ -208,26 +206,22 @@ impl RecentStats {
     }
 
     /// Returns what the store and its clients have experienced.
-    #[doc(hidden)]
     pub fn symptoms(&self) -> api::Symptoms {
         self.requests.calls.experience.report(&self.store.node)
     }
 
     /// Records that the process has not run for this long.
-    #[doc(hidden)]
     pub fn paused(&self, length: Duration) {
         self.requests.calls.experience.paused(length);
     }
 
     /// Returns a self-report with only the last uses of the keyspaces.
-    #[doc(hidden)]
     pub fn last_uses(&self) -> api::SelfReport {
         self.requests.calls.outcomes.last_uses()
     }
 
     /// Returns the name, the use and the limit of the pools that long-lived streams fill. The limit is the use at which the
     /// largest tenant is rejected, so it is below the capacity.
-    #[doc(hidden)]
     pub fn stream_pools(&self) -> impl Iterator<Item = (&'static str, usize, usize)> {
         let pools = self
             .requests
@@ -241,7 +235,6 @@ impl RecentStats {
     }
 
     /// Returns how long the store's threads have run and waited for a CPU; `None` if the kernel does not report that.
-    #[doc(hidden)]
     pub fn cpu(&self) -> Option<api::CpuTimes> {
         let (clock, readings) = &mut *self.cpu.lock().unwrap_or_else(PoisonError::into_inner);
         let (now, before) = (clock.read(), readings.front()?);

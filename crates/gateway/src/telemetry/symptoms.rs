@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::internal::proxy_variables;
-use pontoon_kv::FailureCause;
+use pontoon_common::proxy_variables;
 use pontoon_node::Node;
+use pontoon_proto::FailureCause;
 use pontoon_proto::v1::{CallInterval, LinkSymptoms, Pause, Symptoms};
 use pontoon_raft_core::types::StoreId;
 use pontoon_transport::internal as links;

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use pontoon_cluster::KeyspaceDirectory;
 use pontoon_kv::Engine;
 use pontoon_kv::internal::{Item, Usage};
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::{GroupRecord, Registry};
 use pontoon_proto::v1::{Costs, TenantCost};
 use pontoon_raft_core::types::GroupId;
+use pontoon_registry::internal::Tenants;
+use pontoon_registry::{GroupRecord, Registry};
 
 /// The most tenants in a health report.
 const REPORTED_MAX: usize = 50;

@@ -11,7 +11,7 @@ use futures_util::stream::{self, StreamExt as _};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
-use pontoon_http2::internal::{Allowance, Client, EncodedHead, NARROW_WINDOW_BYTES, WIDE_WINDOW_BYTES};
+use pontoon_http2::{Allowance, Client, EncodedHead, NARROW_WINDOW_BYTES, WIDE_WINDOW_BYTES};
 use tokio::io::DuplexStream;
 
 use crate::server::{MESSAGE, Server, start};

@@ -15,8 +15,8 @@ use pontoon_proto::v1::FenceReport;
 use pontoon_raft_core::types::GroupId;
 use tonic::Status;
 
-use crate::cause::FailureCause;
 use crate::error::outcome;
+use pontoon_proto::FailureCause;
 
 /// The time for which a store that knows of no standby waits for its first read of the ownership log.
 const UNREAD_MAX: Duration = Duration::from_secs(2);

@@ -299,8 +299,8 @@ fn hash(others: &[Other]) -> u64 {
 impl Keyspace {
     /// The position of the last entry that this replica has applied.
     #[must_use]
-    #[doc(hidden)]
-    pub fn moment(&self) -> Moment {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn moment(&self) -> Moment {
         Moment { term: self.term().0, index: self.applied().0 }
     }
 
@@ -310,8 +310,8 @@ impl Keyspace {
     /// # Errors
     /// The engine fails, this replica lost its state and has not fetched it again yet, or a restore into the
     /// keyspace is unfinished.
-    #[doc(hidden)]
-    pub fn shipment(&self, since: Option<&KeyspaceMark>) -> Result<Shipment, StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn shipment(&self, since: Option<&KeyspaceMark>) -> Result<Shipment, StoreError> {
         Ok(self.cut()?.since_or_full(since))
     }
 
@@ -330,15 +330,15 @@ impl Keyspace {
     ///
     /// # Errors
     /// As for [`Self::cut`].
-    #[doc(hidden)]
-    pub fn cut_for_backup(&self) -> Result<Cut, StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn cut_for_backup(&self) -> Result<Cut, StoreError> {
         Some(self.unchecked_cut()?).filter(|cut| cut.is_complete).ok_or_else(StoreError::withheld)
     }
 
     /// Whether [`Self::cut_for_backup`] accepts the keyspace's current state.
-    #[doc(hidden)]
     #[must_use]
-    pub fn can_be_backed_up(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn can_be_backed_up(&self) -> bool {
         self.control().restore().is_none_or(is_copy_of_move)
     }
 

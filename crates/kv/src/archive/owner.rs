@@ -29,22 +29,24 @@ pub(crate) fn term_base_now() -> u64 {
     wall_clock().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }
 
-#[doc(hidden)]
 impl Engine {
     /// The gate that every client of a keyspace or a log must pass.
     #[must_use]
-    pub fn fence_gate(&self) -> &FenceGate {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn fence_gate(&self) -> &FenceGate {
         &self.tables().fence_gate
     }
 
     /// Records whether the ownership log fences all keyspaces of the cluster, including future ones.
-    pub fn set_taken_over(&self, is_taken_over: bool) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_taken_over(&self, is_taken_over: bool) {
         self.tables().is_taken_over.store(is_taken_over, Ordering::Relaxed);
     }
 
     /// Whether a new keyspace would be fenced, as of this store's last read of the ownership log.
     #[must_use]
-    pub fn is_taken_over(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_taken_over(&self) -> bool {
         self.tables().is_taken_over.load(Ordering::Relaxed)
     }
 }
@@ -58,9 +60,9 @@ impl Keyspace {
 
     /// The ownership state, by the locally applied state. `is_announced` tells whether the registry records a source for the
     /// keyspace. That record stays for ever, so that a replica which lags behind a load never serves its blank state.
-    #[doc(hidden)]
     #[must_use]
-    pub fn ownership(&self, is_announced: impl FnOnce() -> bool) -> Ownership {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn ownership(&self, is_announced: impl FnOnce() -> bool) -> Ownership {
         // This check comes first: a load that begins in between is then seen below.
         let is_announced = self.revision() == 1 && is_announced() && self.is_blank();
         self.control().ownership(is_announced)
@@ -77,32 +79,32 @@ impl Keyspace {
 
     /// The unfinished restore into this keyspace, by the locally applied state.
     #[must_use]
-    #[doc(hidden)]
-    pub fn unfinished_restore(&self) -> Option<UnfinishedRestore> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn unfinished_restore(&self) -> Option<UnfinishedRestore> {
         let load = UnfinishedRestore::from(self.control().restore()?);
         // Earlier releases take `follows` to mean that the keyspace has its source's state, and a live source.
         Some(UnfinishedRestore { follows: load.follows && Stage::of(&load) != Stage::Loading, ..load })
     }
 
     /// Records that the continuous backup has the keyspace up to `revision`, and whether the keyspace was incoming then.
-    #[doc(hidden)]
-    pub fn set_backed_up(&self, revision: i64, was_incoming: bool) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_backed_up(&self, revision: i64, was_incoming: bool) {
         self.backed_up.store(if was_incoming { -revision } else { revision }, Ordering::Relaxed);
     }
 
     /// The revision up to which this store has backed the keyspace up; 0 if it has been opened since.
-    #[doc(hidden)]
     #[must_use]
-    pub fn backed_up(&self) -> i64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn backed_up(&self) -> i64 {
         let revision = self.backed_up.load(Ordering::Relaxed);
         (if self.control().restore().is_some() { -revision } else { revision }).max(0)
     }
 
     /// Returns the command after which the keyspace reports greater terms than any other cluster has. The caller must check that
     /// the cluster version is at least 0.4.
-    #[doc(hidden)]
     #[must_use]
-    pub fn raise_term_command() -> Bytes {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn raise_term_command() -> Bytes {
         Command::Restore(RestoreStep::RaiseTerm(term_base_now())).encode()
     }
 
@@ -113,32 +115,32 @@ impl Keyspace {
     }
 
     /// The id of the newest fence of a standby.
-    #[doc(hidden)]
     #[must_use]
-    pub fn standby_fence(&self) -> Option<u64> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn standby_fence(&self) -> Option<u64> {
         self.control().fences().rfind(|id| id & MOVE_FENCE == 0)
     }
 
     /// The state of the keyspace's moves to other clusters.
-    #[doc(hidden)]
     #[must_use]
-    pub fn move_state(&self) -> MoveState {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn move_state(&self) -> MoveState {
         self.control().moves()
     }
 
     /// Returns the command that raises the revision by `by` and compacts to it, unless the keyspace has applied a raise with
     /// at least this id. The caller must check that the cluster version is at least 0.3.
-    #[doc(hidden)]
     #[must_use]
-    pub fn raise_command(&self, id: u64, by: u64) -> Option<Bytes> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn raise_command(&self, id: u64, by: u64) -> Option<Bytes> {
         (id > self.control().raised()).then(|| Command::Restore(RestoreStep::Raise { id, by }).encode())
     }
 
     /// Returns the commands, in order, after which `wanted` is the keyspace's only fence of a standby. While the keyspace is
     /// being loaded, they need the cluster version 0.4.
     #[must_use]
-    #[doc(hidden)]
-    pub fn fence_commands(&self, wanted: Option<u64>) -> Vec<Bytes> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn fence_commands(&self, wanted: Option<u64>) -> Vec<Bytes> {
         let root = Caller::User { name: ROOT.into(), revision: u64::MAX };
         let control = self.control();
         let command = |action: AlarmAction, id| {

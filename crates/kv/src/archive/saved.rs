@@ -56,8 +56,8 @@ impl Keyspace {
 
     /// Whether the keyspace's own authentication (`etcdctl auth enable`) is on.
     #[must_use]
-    #[doc(hidden)]
-    pub fn is_auth_enabled(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_auth_enabled(&self) -> bool {
         self.control().auth.is_enabled()
     }
 }

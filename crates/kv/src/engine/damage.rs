@@ -87,9 +87,9 @@ pub struct Damage(Engine);
 
 impl Engine {
     /// Returns the interface for finding and repairing damage.
-    #[doc(hidden)]
     #[must_use]
-    pub fn damage(&self) -> Damage {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn damage(&self) -> Damage {
         Damage(self.clone())
     }
 }

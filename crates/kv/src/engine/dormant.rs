@@ -18,7 +18,6 @@ use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{Cursor, SlotState, is_unfinished};
 
-#[doc(hidden)]
 impl Engine {
     /// Selects the keyspaces and logs that stay dormant (unopened until first use). Calls `stays_closed` with
     /// the applied index of each one that has no pending work, and leaves it dormant if that returns true.
@@ -27,7 +26,8 @@ impl Engine {
     ///
     /// # Errors
     /// The engine fails. The decisions made so far remain.
-    pub fn leave_dormant(
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn leave_dormant(
         &self,
         keep: Option<Retention>,
         stays_closed: &mut dyn FnMut(GroupId, LogIndex) -> bool,
@@ -59,7 +59,8 @@ impl Engine {
     /// The size ([`Keyspace::size_bytes`](crate::Keyspace::size_bytes)) of each keyspace or log that has not
     /// been opened since startup.
     #[must_use]
-    pub fn dormant_sizes(&self) -> BTreeMap<GroupId, u64> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn dormant_sizes(&self) -> BTreeMap<GroupId, u64> {
         self.dormant().clone()
     }
 
@@ -69,7 +70,8 @@ impl Engine {
     ///
     /// # Errors
     /// The engine fails.
-    pub async fn dormant_hash(
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn dormant_hash(
         &self,
         group: GroupId,
         index: LogIndex,

@@ -37,8 +37,12 @@ impl Engine {
     ///
     /// # Errors
     /// Something keeps a file from being replaced. The call may be repeated.
-    #[doc(hidden)]
-    pub async fn erase(&self, groups: BTreeSet<GroupId>, urgent_at: Instant) -> Result<(), ErasureError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn erase(
+        &self,
+        groups: BTreeSet<GroupId>,
+        urgent_at: Instant,
+    ) -> Result<(), ErasureError> {
         let (snapshot, kept) = self.until_cleared(groups).await?;
         let db = &self.tables().db;
         // The database would copy any record that is left, and a slot can lose its metadata to damage.

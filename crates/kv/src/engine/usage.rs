@@ -60,8 +60,8 @@ impl Engine {
     /// The open keyspaces and `logs` that use the largest fractions of their quotas, fullest first, at most `count` of them.
     /// Empty until [`run_maintenance`](crate::run_maintenance) runs, which knows the store's default quota.
     #[must_use]
-    #[doc(hidden)]
-    pub fn fullest(&self, logs: &[Arc<LogState>], count: usize) -> Vec<(GroupId, f64)> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn fullest(&self, logs: &[Arc<LogState>], count: usize) -> Vec<(GroupId, f64)> {
         let Some(limits) = self.tables().default_limits.get() else { return Vec::new() };
         let fraction = |keyspace: &Keyspace| {
             let quota = keyspace.quota_bytes(limits);
@@ -95,8 +95,8 @@ impl Keyspace {
     ///
     /// # Errors
     /// The engine fails, its disk has no space for a checkpoint, or the state was lost and has not been fetched again yet.
-    #[doc(hidden)]
-    pub async fn reclaim(&self) -> Result<(), StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn reclaim(&self) -> Result<(), StoreError> {
         let revision = self.compact_revision()?;
         if revision > 0 {
             self.compacted(revision).await;

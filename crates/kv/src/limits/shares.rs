@@ -7,7 +7,7 @@ use pontoon_flow::tenant_pool::Holder;
 use pontoon_raft_core::types::GroupId;
 use tokio::task::futures::TaskLocalFuture;
 
-use crate::cause::FailureCause;
+use pontoon_proto::FailureCause;
 
 tokio::task_local! {
     static CONNECTION: u64;

@@ -6,8 +6,8 @@
 //! The record and its commands need the cluster version 0.5. A log without the record serves, and has the offset 0.
 
 use bytes::Bytes;
-use pontoon_node::meta::internal::NameFloor;
 use pontoon_proto::v1::{LoadLogRequest, LostIndexes, MoveState};
+use pontoon_registry::internal::NameFloor;
 use prost::Message;
 
 use super::records::{Head, head_key};

@@ -83,8 +83,8 @@ impl Engine {
     ///
     /// # Errors
     /// The engine fails.
-    #[doc(hidden)]
-    pub fn open_log(&self, group: GroupId) -> Result<LogMachine, MachineError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn open_log(&self, group: GroupId) -> Result<LogMachine, MachineError> {
         LogMachine::open(self, group).map_err(|e| machine_error(group, e))
     }
 }

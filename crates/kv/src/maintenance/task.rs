@@ -78,8 +78,8 @@ impl Watched {
 
 impl Engine {
     /// Makes [`run_maintenance`] examine a keyspace again, even if it is idle, because [`Consensus::retention`] has changed for it.
-    #[doc(hidden)]
-    pub fn retention_changed(&self, group: GroupId) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn retention_changed(&self, group: GroupId) {
         if let Some(keyspace) = self.keyspace(group) {
             self.note_changed(&keyspace);
         }

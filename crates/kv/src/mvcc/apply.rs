@@ -123,8 +123,8 @@ impl KeyspaceMachine {
     /// Makes the keyspace accept all commands on a nearly full disk, not only those that free space. The audit
     /// log needs this, because deleting a keyspace to free space requires an audit record. Use it only for
     /// small keyspaces, and call it before the group is opened.
-    #[doc(hidden)]
-    pub fn admit_all_on_full_disk(&mut self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn admit_all_on_full_disk(&mut self) {
         self.admitted = Admitted::All;
     }
 

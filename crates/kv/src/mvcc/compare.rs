@@ -63,8 +63,8 @@ impl Keyspace {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the work.
-    #[doc(hidden)]
-    pub async fn hash_at(&self, index: LogIndex, patience: Duration) -> Result<StateHash, StoreError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn hash_at(&self, index: LogIndex, patience: Duration) -> Result<StateHash, StoreError> {
         let Ok(frozen) = tokio::time::timeout(patience, self.frozen_at(index)).await else {
             return Ok(StateHash::Behind);
         };

@@ -197,8 +197,8 @@ impl Keyspace {
 
     /// Freezes a soft-deleted keyspace so that it can be undeleted unchanged: no lease expires and nothing is
     /// compacted.
-    #[doc(hidden)]
-    pub fn set_frozen(&self, frozen: bool) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_frozen(&self, frozen: bool) {
         self.is_frozen.store(frozen, Ordering::Relaxed);
     }
 
@@ -218,8 +218,8 @@ impl Keyspace {
 
     /// Whether the state was lost and has not been fetched again yet. Reads on this store fail in that case.
     #[must_use]
-    #[doc(hidden)]
-    pub fn is_withheld(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_withheld(&self) -> bool {
         self.applied.load(Ordering::Acquire) < self.withheld_until.load(Ordering::Acquire)
     }
 
@@ -230,9 +230,9 @@ impl Keyspace {
     }
 
     /// This replica's view of the keyspace's access barriers.
-    #[doc(hidden)]
     #[must_use]
-    pub fn gate(&self) -> &AccessGate {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn gate(&self) -> &AccessGate {
         &self.gate
     }
 
@@ -249,8 +249,8 @@ impl Keyspace {
 
     /// Returns a receiver of the latest applied revision.
     #[must_use]
-    #[doc(hidden)]
-    pub fn subscribe(&self) -> watch::Receiver<i64> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn subscribe(&self) -> watch::Receiver<i64> {
         self.revision.subscribe()
     }
 
@@ -283,16 +283,16 @@ impl Keyspace {
 
     /// Whether the keyspace rejects puts because it has the NOSPACE alarm.
     #[must_use]
-    #[doc(hidden)]
-    pub fn is_out_of_space(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_out_of_space(&self) -> bool {
         self.control().has_alarm(AlarmType::Nospace)
     }
 
     /// Whether the quota raised the NOSPACE alarm, which then clears automatically. Otherwise a client raised
     /// it.
     #[must_use]
-    #[doc(hidden)]
-    pub fn is_over_quota(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_over_quota(&self) -> bool {
         self.control().is_over_quota()
     }
 

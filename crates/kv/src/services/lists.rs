@@ -28,7 +28,6 @@ use super::session::Session;
 use super::streams::trailers;
 use super::{EtcdServices, gather, success};
 use crate::auth::Access;
-use crate::cause::FailureCause;
 use crate::check;
 use crate::consensus::Consensus;
 use crate::error::outcome;
@@ -36,6 +35,7 @@ use crate::error::{EtcdError, Fault, ResponseError};
 use crate::limits::responses::{Meter, ResponseAborted, Rest};
 use crate::mvcc::list::{self, Sink};
 use crate::mvcc::state::Keyspace;
+use pontoon_proto::FailureCause;
 
 /// A request extension: the `Range` handler may return an already encoded body in the response's extensions.
 #[derive(Clone, Copy, Debug)]

@@ -16,10 +16,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{ETCD_VERSION, EtcdServices, blocking, put_position, snapshot};
-use crate::cause::FailureCause;
 use crate::command::Command;
 use crate::consensus::{Consensus, MoveLeaderError};
 use crate::error::{EtcdError, Fault, outcome};
+use pontoon_proto::FailureCause;
 
 /// The storage version that `Status` reports, which tools expect to match [`ETCD_VERSION`].
 const STORAGE_VERSION: &str = "3.6.0";

@@ -144,29 +144,29 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// The largest message that the services accept.
     #[must_use]
-    #[doc(hidden)]
-    pub fn message_bytes_max(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn message_bytes_max(&self) -> usize {
         self.0.limits.request_bytes_max + MESSAGE_OVERHEAD_BYTES
     }
 
     /// Returns the limit on the operations of one transaction.
     #[must_use]
-    #[doc(hidden)]
-    pub fn txn_ops_max(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn txn_ops_max(&self) -> usize {
         self.0.limits.txn_ops_max
     }
 
     /// Returns the limit on the watchers of all streams.
     #[must_use]
-    #[doc(hidden)]
-    pub fn watchers_max(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn watchers_max(&self) -> usize {
         self.0.limits.watchers_max
     }
 
     /// Returns the pools of password hashes and snapshots, for metrics.
-    #[doc(hidden)]
     #[must_use]
-    pub fn pools(&self) -> [Arc<Pool>; 2] {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn pools(&self) -> [Arc<Pool>; 2] {
         [&self.0.hashing.running, &self.0.snapshots].map(Arc::clone)
     }
 
@@ -180,15 +180,15 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// `etcdserverpb.KV`, streaming long lists in less time and memory.
     #[must_use]
-    #[doc(hidden)]
-    pub fn kv_with_lists(&self) -> Lists<KvServer<Self>> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn kv_with_lists(&self) -> Lists<KvServer<Self>> {
         Lists(self.kv())
     }
 
     /// As [`kv_with_lists`](Self::kv_with_lists), with a fast path for small calls.
     #[must_use]
-    #[doc(hidden)]
-    pub fn kv_fast_path(&self) -> FastPathKv<C> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn kv_fast_path(&self) -> FastPathKv<C> {
         FastPathKv::new(self)
     }
 

@@ -5,9 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
-use pontoon_node::meta::internal::NameFloor;
 use pontoon_proto::etcdserverpb::AuthDisableResponse;
 use pontoon_proto::v1::DescribePositionResponse;
+use pontoon_registry::internal::NameFloor;
 use tonic::Status;
 
 use super::EtcdServices;

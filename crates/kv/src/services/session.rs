@@ -94,8 +94,8 @@ impl Credentials {
 impl Keyspace {
     /// Returns whether authentication is enabled, and a request's credentials are those of a user with the role `root`.
     #[must_use]
-    #[doc(hidden)]
-    pub fn is_root(&self, metadata: &HeaderMap, extensions: &Extensions) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_root(&self, metadata: &HeaderMap, extensions: &Extensions) -> bool {
         let control = self.control();
         let caller = Credentials::by(metadata, extensions).resolve(&control.auth, 0);
         control.auth.is_enabled() && caller.and_then(|caller| control.auth.permit_admin(&caller)).is_ok()

@@ -40,7 +40,6 @@ use super::session::needs_leader;
 use super::streams::{self, Part};
 use super::{EtcdServices, blocking};
 use crate::auth::Access;
-use crate::cause::FailureCause;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
@@ -53,6 +52,7 @@ use crate::mvcc::hub::{Delivery, Followed, Interest, Mailbox, Page, SyncedWatche
 use crate::mvcc::records::{KeyRange, Revision};
 use crate::mvcc::state::{Keyspace, QuotaPermit};
 use crate::ownership::{Ownership, Stage};
+use pontoon_proto::FailureCause;
 
 /// The bytes of past events (one page) that a stream reads at once for its lagging watchers. A page holds at
 /// least one event, however large. The limit is small because each stream may hold one page outside any

@@ -11,8 +11,8 @@ use pontoon_kv::consensus::{
 };
 use pontoon_kv::keyspace::{AuthorityLayer, MemoryDirectory};
 use pontoon_kv::{Engine, EngineOptions, EtcdServices, KeyspaceMachine, Limits};
-use pontoon_node::error::{ProposeError, ReadError};
 use pontoon_node::state_machine::{Committed, StateMachine};
+use pontoon_node::{ProposeError, ReadError};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_node::internal::Observer;
 use pontoon_node::transport::server_builder;
-use pontoon_node::{Observer, Store, StoreBuilder, StoreError, StoreId};
+use pontoon_node::{Store, StoreBuilder, StoreError, StoreId};
 use pontoon_platform::simulation::{Connecting, Environment, FileSystem, Socket};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_sim::raft::Rng;

@@ -232,7 +232,7 @@ impl FromStr for CrashPoint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::FailureTest;
+    use crate::failure::FailureTest;
 
     #[test]
     fn each_step_has_two_points_with_names_of_their_own() {

@@ -31,12 +31,12 @@ impl std::fmt::Debug for Opening {
     }
 }
 
-#[doc(hidden)]
 impl Node {
     /// Opens several replicas like [`Node::open_group`], and creates the new ones in a single write. Returns one
     /// result per opening, in order. Blocks on disk I/O.
     #[doc(hidden)]
-    pub fn open_groups(&self, openings: Vec<Opening>) -> Vec<Result<(), OpenGroupError>> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn open_groups(&self, openings: Vec<Opening>) -> Vec<Result<(), OpenGroupError>> {
         let _one_at_a_time = self.inner.opening.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut seen, mut first_records) = (BTreeSet::new(), Vec::new());
         let first =

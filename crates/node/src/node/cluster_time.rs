@@ -30,12 +30,12 @@ fn corrected(own: u64, clocks: Vec<u64>, voters: usize) -> u64 {
     if agreed.abs_diff(own) > DEVIATION_MAX_MS { agreed } else { own }
 }
 
-#[doc(hidden)]
 impl Node {
     /// Returns the time with which to date what later expires by its age, in milliseconds since 1970. It is this store's clock,
     /// unless a majority of the voters contradicts that by more than a minute.
     #[must_use]
-    pub fn time_ms(&self, registry: &Registry) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn time_ms(&self, registry: &Registry) -> u64 {
         let (clocks, voters) = self.voter_clocks(registry);
         corrected(self.transport().clock_ms(self.store()).unwrap_or_default(), clocks, voters)
     }
@@ -49,14 +49,16 @@ impl Node {
     /// Returns a lower bound of the time, in milliseconds since 1970, for deciding that something has expired. It is 0
     /// while no majority of the clocks is known.
     #[must_use]
-    pub fn time_reached_ms(&self, registry: &Registry) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn time_reached_ms(&self, registry: &Registry) -> u64 {
         let (clocks, voters) = self.voter_clocks(registry);
         reached(clocks, voters).unwrap_or(0)
     }
 
     /// Returns an upper bound of the time, in milliseconds since 1970, for the start of a grace period.
     #[must_use]
-    pub fn time_not_passed_ms(&self, registry: &Registry) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn time_not_passed_ms(&self, registry: &Registry) -> u64 {
         let (clocks, voters) = self.voter_clocks(registry);
         not_passed(clocks, voters).or_else(|| self.transport().clock_ms(self.store())).unwrap_or_default()
     }

@@ -35,8 +35,8 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::try_transfer_leadership`].
-    #[doc(hidden)]
-    pub async fn begin_transfer(
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn begin_transfer(
         &self,
         group: GroupId,
         to: Option<StoreId>,
@@ -56,8 +56,8 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::try_transfer_leadership`], and [`ControlError::PartlyPartitioned`].
-    #[doc(hidden)]
-    pub async fn try_offer_leadership(&self, group: GroupId, to: StoreId) -> Result<(), ControlError> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn try_offer_leadership(&self, group: GroupId, to: StoreId) -> Result<(), ControlError> {
         self.control(group, |answer| Input::Transfer {
             group,
             to: Some(to),
@@ -107,8 +107,8 @@ impl Node {
 
     /// Waits until the group has a leader and a term for which `fits` holds, and returns them. The leader that this store knows
     /// at the start may have been deposed, so a quorum must confirm it.
-    #[doc(hidden)]
-    pub async fn confirmed_leader(
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn confirmed_leader(
         &self,
         group: GroupId,
         fits: impl Fn(StoreId, u64) -> bool,

@@ -41,20 +41,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A caller is dropped after this long, unless it leads the meta group. Its next handshake adds it again.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[doc(hidden)]
 impl Node {
     /// The default founding delay: two intervals at which the members of a cluster dial a stopped store.
     pub(crate) const FOUNDING_DELAY: Duration = Duration::from_secs(2);
 
     /// Makes the first [handshake](Self::handshake) of a new directory listen for an existing cluster for `delay`, and
     /// makes this store dial stopped peers often enough for their own delay. Only the first call has an effect.
-    pub fn set_founding_delay(&self, delay: Duration) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_founding_delay(&self, delay: Duration) {
         self.inner.founding_delay.get_or_init(|| delay);
         self.transport().redial_every_second();
     }
 
     /// Stops a store that was about to found a cluster, because `witness` belongs to an existing one.
-    pub fn refuse_founding(&self, witness: &str) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn refuse_founding(&self, witness: &str) {
         let reason = format!(
             "it would found a new cluster, but the store {witness} belongs to one that already exists"
         );
@@ -83,7 +84,8 @@ impl Node {
     /// Dials the stores that call this one but are not in `registry`, if this store may be wiped or stale. `resolve`
     /// maps a caller's name and advertised address to the address to dial, if that is allowed. Runs until this store is
     /// fenced.
-    pub async fn discover_peers(
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn discover_peers(
         self,
         registry: watch::Receiver<Arc<Registry>>,
         resolve: impl Fn(&str, &str) -> Option<String>,

@@ -43,8 +43,8 @@ impl Node {
 
     /// Fails the store, because a component that all replicas depend on has failed. The replicas give up their
     /// leaderships and stop taking part in their groups. Only a restart of the process recovers.
-    #[doc(hidden)]
-    pub fn fail_store(&self, reason: &str) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn fail_store(&self, reason: &str) {
         self.vitals().fail(reason);
         self.advertise_stopping();
         self.send_to_all_shards(|| Input::GiveUp);
@@ -57,8 +57,8 @@ impl Node {
     }
 
     /// Records a description of how a group's replicas diverge, or clears it with `None`.
-    #[doc(hidden)]
-    pub fn set_divergence(&self, group: GroupId, how: Option<String>) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn set_divergence(&self, group: GroupId, how: Option<String>) {
         let mut differing = self.vitals().differing.lock().unwrap_or_else(PoisonError::into_inner);
         match how {
             Some(how) => differing.insert(group, how),
@@ -68,15 +68,15 @@ impl Node {
 
     /// Returns the groups led by this store whose replicas diverge, each with its description.
     #[must_use]
-    #[doc(hidden)]
-    pub fn diverged_groups(&self) -> BTreeMap<GroupId, String> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn diverged_groups(&self) -> BTreeMap<GroupId, String> {
         self.vitals().differing.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Closes a group whose replica has stopped, and waits for its writes in flight, so that this process can open it
     /// again.
-    #[doc(hidden)]
-    pub async fn reset_group(&self, group: GroupId) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn reset_group(&self, group: GroupId) {
         self.close_group(group).await;
         // The log store completes writes in order, so an empty write completes after all earlier ones.
         let (done, written) = tokio::sync::oneshot::channel();

@@ -21,8 +21,8 @@ const PEER_WAIT_TIMER_MAX: Duration = Duration::from_secs(12);
 impl Node {
     /// Returns the identity of this store's data directory, as sent in its handshakes.
     #[must_use]
-    #[doc(hidden)]
-    pub fn identity(&self) -> Identity {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn identity(&self) -> Identity {
         self.lineages().identity()
     }
 
@@ -88,8 +88,8 @@ impl Node {
     /// Passes on what the registry knows about a store, for the detection of wiped or copied data
     /// directories: the directory's id (`lineage`, 0 if unknown) and its start counter. If the record is
     /// about this store and shows that its directory is stale, the store is fenced. May block on disk I/O.
-    #[doc(hidden)]
-    pub fn learn_start(&self, store: StoreId, lineage: u64, start: u64) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn learn_start(&self, store: StoreId, lineage: u64, start: u64) {
         self.lineages().learn(self.store(), store, lineage, start);
         if self.lineages().is_fenced() {
             self.transport().shutdown();
@@ -104,31 +104,31 @@ impl Node {
 
     /// Returns whether a store was removed, by the registry or by a recovery from quorum loss.
     #[must_use]
-    #[doc(hidden)]
-    pub fn is_removed(&self, store: StoreId) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn is_removed(&self, store: StoreId) -> bool {
         self.lineages().removed(store).is_some()
     }
 
     /// Returns the peer addresses that other stores advertise in their handshakes. They may be newer than the
     /// registry's, and are not validated.
     #[must_use]
-    #[doc(hidden)]
-    pub fn advertised(&self) -> tokio::sync::watch::Receiver<BTreeMap<StoreId, String>> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn advertised(&self) -> tokio::sync::watch::Receiver<BTreeMap<StoreId, String>> {
         self.lineages().advertised()
     }
 
     /// Marks this store as removed from the cluster: shuts its links down, and prevents its directory from starting
     /// again. [`Node::fenced`] returns once that is recorded.
-    #[doc(hidden)]
-    pub fn mark_removed(&self, reason: String) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn mark_removed(&self, reason: String) {
         self.lineages().fence(Fenced { by: None, reason, removed: true });
         self.transport().shutdown();
     }
 
     /// Returns the peers whose latest handshake this store rejected, with the reasons.
     #[must_use]
-    #[doc(hidden)]
-    pub fn refused_stores(&self) -> BTreeMap<StoreId, String> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn refused_stores(&self) -> BTreeMap<StoreId, String> {
         self.lineages().refused()
     }
 }

@@ -10,13 +10,13 @@ use super::Node;
 use crate::dormant::Need;
 use crate::monitoring::activity::ChangedGroups;
 
-#[doc(hidden)]
 impl Node {
     /// Registers a replica as dormant: it stays on disk, and the application opens it only when it is
     /// [woken](Node::take_woken). `applied` is its state machine's applied index. Returns `false` if the
     /// replica has pending work, and should be opened now.
     #[doc(hidden)]
-    pub fn leave_dormant(&self, group: GroupId, applied: LogIndex) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn leave_dormant(&self, group: GroupId, applied: LogIndex) -> bool {
         let _not_opened = self.inner.opening.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(state) = self.inner.log.group(group) else { return false };
         let is_idle = state.last_index == applied && !self.in_doubt() && self.shared(group).is_none();
@@ -30,27 +30,31 @@ impl Node {
     /// or absent.
     #[must_use]
     #[doc(hidden)]
-    pub fn dormant_at(&self, group: GroupId) -> Option<LogIndex> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn dormant_at(&self, group: GroupId) -> Option<LogIndex> {
         self.inner.dormant.last(group)
     }
 
     /// Returns the number of dormant replicas, including woken ones that are not open yet.
     #[must_use]
     #[doc(hidden)]
-    pub fn dormant_count(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn dormant_count(&self) -> usize {
         self.inner.dormant.count()
     }
 
     /// Lists up to `most` dormant replicas with their last indexes, starting at the group `from`.
     #[must_use]
     #[doc(hidden)]
-    pub fn dormant_groups(&self, from: GroupId, most: usize) -> Vec<(GroupId, LogIndex)> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn dormant_groups(&self, from: GroupId, most: usize) -> Vec<(GroupId, LogIndex)> {
         self.inner.dormant.list(from, most)
     }
 
     /// Queues a dormant (not loaded) replica for the application to open. Returns `false` if the group has no
     /// such replica.
-    pub fn wake(&self, group: GroupId, need: Need) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn wake(&self, group: GroupId, need: Need) -> bool {
         self.inner.dormant.wake(group, need)
     }
 
@@ -58,13 +62,15 @@ impl Node {
     /// replica may be returned twice.
     #[must_use]
     #[doc(hidden)]
-    pub fn take_woken(&self, most: usize) -> Vec<GroupId> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn take_woken(&self, most: usize) -> Vec<GroupId> {
         self.inner.dormant.take_woken(most)
     }
 
     /// Waits until [`Node::take_woken`] has a replica to return. Supports one waiting task, and is cancel safe.
     #[doc(hidden)]
-    pub async fn until_woken(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn until_woken(&self) {
         self.inner.dormant.until_woken().await;
     }
 
@@ -72,7 +78,8 @@ impl Node {
     /// members. All currently open groups count as changed.
     #[must_use]
     #[doc(hidden)]
-    pub fn changed_groups(&self) -> ChangedGroups {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn changed_groups(&self) -> ChangedGroups {
         let changed = self.inner.activity.listen();
         let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
         changed.add(groups.values().map(|shared| (shared.id, shared.commit())));
@@ -81,14 +88,16 @@ impl Node {
 
     /// Returns how many of the groups that are open here each store leads.
     #[must_use]
-    pub fn leaders(&self) -> BTreeMap<StoreId, usize> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn leaders(&self) -> BTreeMap<StoreId, usize> {
         self.inner.activity.leaders().clone()
     }
 
     /// Returns the number of groups that this store leads.
     #[must_use]
     #[doc(hidden)]
-    pub fn groups_led(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn groups_led(&self) -> usize {
         self.inner.activity.leaders().get(&self.store()).copied().unwrap_or(0)
     }
 }

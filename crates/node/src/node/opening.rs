@@ -445,9 +445,9 @@ impl Node {
     }
 
     /// Returns the reason why the last attempt to remove deleted groups from the files has failed, if it has.
-    #[doc(hidden)]
     #[must_use]
-    pub fn purge_obstacle(&self) -> Option<String> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn purge_obstacle(&self) -> Option<String> {
         self.inner.purge_obstacle.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

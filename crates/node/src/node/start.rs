@@ -215,8 +215,8 @@ impl Node {
 
     /// Declares that a registry supplies the initial voters of every group, and destroys removed replicas. Replicas that
     /// are opened afterwards skip the comparison of their initial voters, which costs a record and a round trip each.
-    #[doc(hidden)]
-    pub fn trust_registry(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn trust_registry(&self) {
         self.inner.has_registry.store(true, Ordering::Relaxed);
     }
 

@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
+use pontoon_proto::peer::HANGING_DISK_WAIT;
 use pontoon_raft_core::types::StoreId;
 use pontoon_storage::{LogStore, Space};
 use pontoon_transport::Transport;
 use pontoon_transport::internal::{self as links, Contact};
 
-/// A disk hangs if a sync takes longer than this.
-pub const HANGING_DISK_WAIT: Duration = Duration::from_secs(1);
 /// A peer's disk is slow if it reports a wait of at least this long. It is the log store's threshold for a slow sync.
 const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
 /// A slow disk is reported with at most this wait, so that it does not count as hanging.

@@ -14,9 +14,10 @@ use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use pontoon_storage::background::BackgroundBudget;
 use pontoon_storage::{LogStore, Space};
+use pontoon_transport::internal::ReplicaCheck;
 use pontoon_transport::{
     Claim, EntrySource, Inbound, OnDisk, PeerRejected, ProposalReply, ReceivePermit, Refused,
-    RelayedProposal, ReplicaCheck, Report, SnapshotSink, StateWanted,
+    RelayedProposal, Report, SnapshotSink, StateWanted,
 };
 use tokio::sync::mpsc::UnboundedSender;
 

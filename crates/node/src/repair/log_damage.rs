@@ -15,7 +15,6 @@ use crate::shard::Input;
 use crate::state_machine::CheckpointFiles;
 
 /// Damage in the log or in the registry's files that is not repaired yet.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogDamage {
     /// The file in which the damage was found.
@@ -27,18 +26,17 @@ pub struct LogDamage {
 }
 
 /// The position of [`Node::scrub_log`]. The default is the start of a pass.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct LogScrub {
     is_past_registry: bool,
     log: Scrub,
 }
 
-#[doc(hidden)]
 impl Node {
     /// Returns the damage in the log and in the registry's files that is not repaired yet.
     #[must_use]
-    pub fn log_damage(&self) -> Vec<LogDamage> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn log_damage(&self) -> Vec<LogDamage> {
         let in_log = self.log().damage().into_iter();
         let in_registry = self.registry_files().map(|files| files.damage()).unwrap_or_default().into_iter();
         in_log
@@ -49,14 +47,16 @@ impl Node {
 
     /// Returns the number of times that such damage was found since the store started.
     #[must_use]
-    pub fn log_damage_found(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn log_damage_found(&self) -> u64 {
         self.log().damage_found() + self.registry_files().map_or(0, |files| files.damage_found())
     }
 
     /// Verifies about `bytes_max` of the log, or the registry's two files. Returns the bytes read, which may be
     /// 0, or `None` when the pass is complete; `cursor` is then at the start of the next pass. Blocks on the
     /// disk.
-    pub fn scrub_log(&self, cursor: &mut LogScrub, bytes_max: u64) -> Option<u64> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn scrub_log(&self, cursor: &mut LogScrub, bytes_max: u64) -> Option<u64> {
         if !std::mem::replace(&mut cursor.is_past_registry, true) {
             return Some(self.registry_files().map_or(0, |files| files.scrub()));
         }
@@ -67,7 +67,8 @@ impl Node {
 
     /// Advances the repair of all [damage](Node::log_damage), without waiting for any of it, and checkpoints the
     /// registry if it has changed. Call it about once a second.
-    pub async fn repair_log(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn repair_log(&self) {
         for entries in self.log().damaged_entries().chunk_by(|a, b| a.0 == b.0) {
             let (group, indexes) = (entries[0].0, entries.iter().map(|(_, index)| *index).collect());
             if !self.send_to_shard(group, Input::LogDamaged { group, indexes }) {
@@ -81,7 +82,8 @@ impl Node {
     }
 
     /// Writes the changes that the registry's files lack.
-    pub async fn checkpoint_registry(&self) {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn checkpoint_registry(&self) {
         if let Some(files) = self.registry_files().filter(|files| files.are_behind()) {
             // The task fails only while the runtime shuts down.
             let _ = pontoon_platform::task::spawn_blocking(move || files.catch_up()).await;

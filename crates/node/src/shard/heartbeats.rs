@@ -4,7 +4,7 @@
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::Space;
-use pontoon_transport::ReplicaCheck;
+use pontoon_transport::internal::ReplicaCheck;
 
 use crate::config::CROWDED_GROUPS;
 use crate::elections::hand_over::{DiskHealth, SpaceState};

@@ -9,7 +9,8 @@ use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
 use pontoon_raft_core::{Group, GroupMap};
 use pontoon_storage::GroupLog;
-use pontoon_transport::{ReplicaCheck, Transport};
+use pontoon_transport::Transport;
+use pontoon_transport::internal::ReplicaCheck;
 use tokio::sync::watch;
 
 use crate::error::ReplicaProblem;

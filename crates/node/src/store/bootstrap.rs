@@ -8,7 +8,7 @@ use pontoon_proto::peer::features;
 use pontoon_raft_core::types::StoreId;
 use pontoon_storage::{Header, LogStore};
 use pontoon_transport::TransportConfig;
-use pontoon_transport::calls::Caller;
+use pontoon_transport::internal::calls::Caller;
 use prost::Message as _;
 
 use super::blocking::blocking;

@@ -13,7 +13,7 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_storage::disk::{Disk, make_directory};
 use pontoon_storage::{LogStore, Options};
 use pontoon_transport::TransportConfig;
-use pontoon_transport::calls::{CallService, Caller};
+use pontoon_transport::internal::calls::{CallService, Caller};
 use tokio::net::TcpListener;
 use tokio::sync::{OnceCell, watch};
 
@@ -326,8 +326,8 @@ impl StoreBuilder {
     ///
     /// # Errors
     /// As [`start`](Self::start).
-    #[doc(hidden)]
-    pub async fn start_simulated(
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) async fn start_simulated(
         mut self,
         dialer: String,
         observer: Observer,

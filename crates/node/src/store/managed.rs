@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_flow::Class;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
-use pontoon_transport::calls::{CallService, Caller};
+use pontoon_transport::internal::calls::{CallService, Caller};
 use pontoon_transport::internal::check_release;
 use prost::Message as _;
 use tokio::sync::watch;

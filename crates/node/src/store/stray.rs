@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use pontoon_platform::fs::{self, File};
 use pontoon_raft_core::types::{GroupId, LogIndex, Payload, StoreId};
 use pontoon_storage::LogStore;
-use pontoon_transport::calls::Caller;
+use pontoon_transport::internal::calls::Caller;
 use prost::Message as _;
 
 use super::bootstrap::Members;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use pontoon_storage::LogStore;
-use pontoon_transport::calls::{CallFailed, Caller};
+use pontoon_transport::internal::calls::{CallFailed, Caller};
 use prost::Message as _;
 
 use super::error::{ClusterError, StoreError};

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
-use pontoon_testing::Random;
 use pontoon_proto::peer::features;
+use pontoon_testing::Random;
 
 use super::super::commands::meta_command::{CreateGroup, PromoteStore, RemoveStore, RetireGroup};
 use super::super::commands::{MetaCommand, MetaReply};

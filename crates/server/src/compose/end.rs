@@ -1,8 +1,8 @@
 //! The process outcome that results from the reason why a store stops.
 
-use pontoon_cluster::UsageError;
 use pontoon_cluster::restart::FatalError;
 use pontoon_cluster::runtime::End;
+use pontoon_common::UsageError;
 use pontoon_node::lineage::Fenced;
 use pontoon_storage::Header;
 

@@ -1,6 +1,6 @@
 //! Finds the listeners that other machines can reach, and refuses those that would serve strangers.
 
-use pontoon_cluster::{Endpoint, HostPort, UsageError};
+use pontoon_common::{Endpoint, HostPort, UsageError};
 use pontoon_gateway::ExposedPorts;
 use pontoon_tls::ServerTls;
 

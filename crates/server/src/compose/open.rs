@@ -10,12 +10,12 @@ use anyhow::Context as _;
 use pontoon_cluster::data_dir::{Bootstrap, check_not_etcd, founding_registry, open_parts, wrong_state};
 use pontoon_cluster::runtime::{DataDir, Identity, Opened};
 use pontoon_cluster::{
-    Endpoint, HostPort, JoinNote, StartupRetry, UsageError, advertised_address, identity,
-    is_transient_bind_error, lost_log, random_id,
+    JoinNote, StartupRetry, advertised_address, identity, is_transient_bind_error, lost_log,
 };
+use pontoon_common::{Endpoint, HostPort, UsageError, random_id};
 use pontoon_gateway::{ListenerConfig, Tls};
 use pontoon_kv::EngineOptions;
-use pontoon_node::meta::Registry;
+use pontoon_registry::Registry;
 use pontoon_storage::{Header, LogStore, OpenError};
 use pontoon_tls::ServerTls;
 use tokio::net::{TcpListener, UnixListener};

@@ -1,10 +1,10 @@
 //! Connects the placement flags to `pontoon_cluster::placement`.
 
 use anyhow::Context as _;
-use pontoon_cluster::UsageError;
 use pontoon_cluster::placement::rejoin;
 use pontoon_cluster::restart::PlannedRestart;
-use pontoon_node::meta::Site;
+use pontoon_common::UsageError;
+use pontoon_registry::Site;
 use pontoon_storage::LogStore;
 
 use crate::config::Config;
@@ -35,7 +35,7 @@ pub(super) fn begin_rejoin(config: &Config, log: &LogStore, member: Option<&str>
     if config.rejoin.is_empty() || config.name.is_none() {
         return None;
     }
-    match pontoon_cluster::internal::begin_rejoin_through(&config.data_dir, log, member) {
+    match pontoon_cluster::begin_rejoin_through(&config.data_dir, log, member) {
         Ok(begun) => begun.then(|| {
             PlannedRestart("its data directory is empty, so it joins as a new store".to_owned()).into()
         }),

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use pontoon_cluster::{HostPort, OperatorToken, UsageError};
-use pontoon_node::meta::check_operator_name;
+use pontoon_common::{HostPort, OperatorToken, UsageError};
+use pontoon_registry::check_operator_name;
 
 /// The flags of `pontoon serve` about access. `--cors` and `--host-whitelist` have etcd's names.
 #[derive(Args, Clone, Debug)]

@@ -7,7 +7,7 @@ use clap::Args;
 use pontoon_archive::{KeyPolicy, histories};
 use pontoon_bucket::{Bucket, BucketUrl, Key};
 use pontoon_cli::units;
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 
 /// The backup flags of `pontoon serve`. They are the same on every store.
 #[derive(Args, Clone, Debug, Default)]

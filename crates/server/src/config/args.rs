@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args, ValueEnum};
 use pontoon_cli::units::{self, Quota, Retained};
-use pontoon_cluster::{ClientListener, Endpoint, HostPort, NamedAddress, store_name};
+use pontoon_common::{ClientListener, Endpoint, HostPort, NamedAddress, store_name};
 use pontoon_gateway::AuditLines;
 
 use super::etcd::flags::EtcdArgs;

@@ -8,7 +8,7 @@ use std::ffi::{OsStr, OsString};
 
 use clap::{Args, Command};
 use pontoon_cli::{Layer, Setting};
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 
 use self::table::{Listener, Meaning, meaning};
 use super::ServeArgs;

@@ -1,7 +1,8 @@
 //! The cluster that a new data directory bootstraps or joins.
 
 use pontoon_cluster::data_dir::{Bootstrap, InitialStore};
-use pontoon_cluster::{HostPort, NamedAddress, UsageError, identity};
+use pontoon_cluster::identity;
+use pontoon_common::{HostPort, NamedAddress, UsageError};
 
 use super::args::InitialClusterState;
 use super::{Config, ServeArgs};

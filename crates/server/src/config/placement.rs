@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use pontoon_cli::units;
-use pontoon_node::meta::check_zone;
+use pontoon_registry::check_zone;
 
 /// A duration that can be `off`, which is `None`.
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use pontoon_cluster::UsageError;
+use pontoon_common::UsageError;
 use pontoon_gateway::{TlsConfig, TlsFiles};
 use pontoon_tls::{Certificate, PolicyError, TlsPolicy, TlsVersion};
 

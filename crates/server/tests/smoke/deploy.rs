@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
-use pontoon_harness::{case, Cluster, files, free_ports, program, repository, text};
+use pontoon_harness::{Cluster, case, files, free_ports, program, repository, text};
 
 fn file(name: &str) -> String {
     std::fs::read_to_string(repository().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))

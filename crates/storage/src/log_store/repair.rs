@@ -23,15 +23,15 @@ impl LogStore {
 
     /// Returns the number of times that damage was found, including during recovery. A file counts once until
     /// it is repaired.
-    #[doc(hidden)]
-    pub fn damage_found(&self) -> u64 {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn damage_found(&self) -> u64 {
         self.inner.shared.lock().damage.found
     }
 
     /// Returns the entries that failed a read and are still in their logs, sorted. To repair one, compact the
     /// log past it once the state machine durably includes it.
-    #[doc(hidden)]
-    pub fn damaged_entries(&self) -> Vec<(GroupId, LogIndex)> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn damaged_entries(&self) -> Vec<(GroupId, LogIndex)> {
         let state = &mut *self.inner.shared.lock();
         state.damage.entries(&state.groups)
     }
@@ -49,8 +49,8 @@ impl LogStore {
     /// Like [`reader`](Self::reader), but the view returns a damaged command without its id and data. A
     /// Raft core can start from it, because the core needs only terms, kinds and configurations. Never apply or
     /// replicate the entries of this view.
-    #[doc(hidden)]
-    pub fn outline_reader(&self, group: GroupId) -> GroupLog {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn outline_reader(&self, group: GroupId) -> GroupLog {
         GroupLog { is_outline: true, ..self.reader(group) }
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use futures_util::future::BoxFuture;
 use pontoon_node::StoreId;
-use pontoon_node::meta::Registry;
 use pontoon_node_sim::machines::{Exit, Machines as _};
+use pontoon_registry::Registry;
 
 use crate::cluster::Cluster;
 use crate::site::ZONES;

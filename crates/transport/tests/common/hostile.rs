@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use pontoon_raft_core::message::{Body, Entries, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
-use pontoon_transport::pass_gate;
+use pontoon_transport::internal::pass_gate;
 
 const FROM: StoreId = StoreId(0xa);
 const TO: StoreId = StoreId(0xb);

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::{StreamExt as _, stream};
-use pontoon_cluster::UsageError;
-use pontoon_node::meta::internal::parent_name;
+use pontoon_common::UsageError;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
     DescribeKeyspaceRequest, KeyspaceOutcome, ListKeyspacesRequest, ListRetiredRequest, RetireManyRequest,
     RetireRequest, UndeleteRequest,
 };
+use pontoon_registry::internal::parent_name;
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 

@@ -1,6 +1,6 @@
 //! One entry of a keyspace list, and its fields by name. JSON fields and CSV columns share the names.
 
-use pontoon_cluster::keyspace_name;
+use pontoon_common::keyspace_name;
 
 use crate::group::hex_id;
 use crate::keyspace::setting_flags::Values;

@@ -4,7 +4,7 @@
 //! operator installs renewed certificates.
 
 use pontoon_bucket::BucketUrl;
-use pontoon_cluster::random_u64;
+use pontoon_common::random_u64;
 
 use super::{CONFIG, Setup, StoreSpec, quoted};
 use crate::setup::key_files::{read, write};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pontoon_cluster::now_ms;
+use pontoon_common::now_ms;
 use pontoon_tls::issue::BACKDATE;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use pontoon_cluster::internal::time;
-use pontoon_cluster::{Endpoint, HostPort, UsageError, now_ms};
+use pontoon_common::diagnosis::time;
+use pontoon_common::{Endpoint, HostPort, UsageError, now_ms};
 use pontoon_proto::v1::HealthResponse;
 use pontoon_tls::{Certificate, ClientTls, Summary};
 use serde::Deserialize;

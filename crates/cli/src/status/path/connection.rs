@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use pontoon_cluster::HostPort;
-use pontoon_cluster::internal::listed;
+use pontoon_common::HostPort;
+use pontoon_common::diagnosis::listed;
 use pontoon_tls::ClientTls;
 use pontoon_tls::internal::{Handshake, TlsFailure, loopback_addresses, observed_handshake};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

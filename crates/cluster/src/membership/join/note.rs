@@ -7,7 +7,7 @@ use std::path::Path;
 use pontoon_platform::fs::{self, File};
 use serde::{Deserialize, Serialize};
 
-use crate::process::error::UsageError;
+use pontoon_common::UsageError;
 
 /// The file's name.
 const FILE: &str = "JOIN";

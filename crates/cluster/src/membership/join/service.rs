@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use pontoon_node::meta::{
-    META_GROUP, MetaCommand, MetaReply, Registry, StoreRecord, StoreState, UseJoinToken, meta_command,
-};
 use pontoon_platform::internal::now_ms;
 use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
+use pontoon_registry::{
+    META_GROUP, MetaCommand, MetaReply, Registry, StoreRecord, StoreState, UseJoinToken, meta_command,
+};
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use pontoon_transport::internal::check_release;
 use tokio::sync::Semaphore;
@@ -27,10 +27,9 @@ use tonic::{Request, Response, Status};
 use super::founding::AwaitedPeers;
 use crate::handle::StoreHandle;
 use crate::membership::driver::observed;
-use crate::net::address::{HostPort, check_store_name};
-use crate::operator_token::OperatorToken;
 use crate::placement::Downtime;
 use crate::registry::change_registry;
+use pontoon_common::{HostPort, OperatorToken, check_store_name};
 
 /// The version of the peer protocol.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;

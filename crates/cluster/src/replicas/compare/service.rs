@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use pontoon_kv::STATE_HASH_VERSION;
-use pontoon_node::Need;
+use pontoon_node::internal::Need;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::peer::v1::replicas_server::Replicas;
 use pontoon_proto::peer::v1::{
@@ -114,7 +114,8 @@ impl Replicas for ReplicasService {
             // state after the next comparison of the group's replicas.
             return Err(Status::unavailable("the replica is being opened"));
         }
-        self.store.node
+        self.store
+            .node
             .try_replace_state(group, reason)
             .await
             .map_err(|error| Status::failed_precondition(error.to_string()))?;

@@ -8,10 +8,10 @@ use pontoon_kv::Engine;
 use pontoon_kv::repair::LostVersions;
 use pontoon_node::Node;
 use pontoon_node::internal::alive_stores;
-use pontoon_node::meta::Registry;
 use pontoon_proto::peer::v1::IntactStatesRequest;
 use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_registry::Registry;
 
 use super::Repairer;
 

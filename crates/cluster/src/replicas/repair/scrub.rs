@@ -4,7 +4,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use pontoon_kv::repair::{ScrubCursor, ScrubPass};
-use pontoon_node::LogScrub;
+use pontoon_node::internal::LogScrub;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_platform::time::{Instant, wall_clock};
 use pontoon_storage::background::Priority;

@@ -1,7 +1,7 @@
 //! Backs up a cluster to a directory, and restores it into another cluster.
 
 use pontoon_harness::{Cluster, Open, addressed, files};
-use pontoon_node::DriverStep;
+use pontoon_node::internal::DriverStep;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{

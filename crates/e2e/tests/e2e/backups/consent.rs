@@ -52,7 +52,7 @@ async fn a_script_does_not_restore_a_keyspace_to_a_time_before_it_moved_away() {
     let revision = write(&home, "a", "k", "old").await.expect("writes");
     shipped(&stage, &home, ("keyspace", "a"), revision).await;
     let then = retry("a restore point", || async {
-        let now = pontoon_archive::format_time(pontoon_cluster::now_ms());
+        let now = pontoon_archive::format_time(pontoon_common::now_ms());
         let (code, _, error) =
             other.cli(0).try_json(&["restore", &url, "--keyspace=a", "--at", &now, "--dry-run"]);
         if code == Some(0) { Ok(now) } else { Err(error) }

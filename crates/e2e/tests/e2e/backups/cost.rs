@@ -144,7 +144,7 @@ async fn a_primary_replaces_no_heartbeat_and_a_standby_polls_only_the_end_of_a_l
     let indexes = anchor.with_file_name("index");
     std::fs::create_dir_all(&indexes).expect("a directory");
     for n in 0..2400 {
-        let start_ms = pontoon_cluster::now_ms() - WEEK_MS + n * 250_000;
+        let start_ms = pontoon_common::now_ms() - WEEK_MS + n * 250_000;
         std::fs::write(indexes.join(format!("{start_ms:016x}-{:016x}-h", 7)), "").expect("writes");
     }
     retry("cheap polls", || async {

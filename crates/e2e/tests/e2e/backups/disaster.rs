@@ -62,12 +62,12 @@ async fn a_keyspace_rejects_clients_until_its_restore_is_complete() {
         let (cli, restore) = (new.cli(0), ["restore", &dir, "--keyspace", name]);
         cli.done(&[&restore[..], &["--dry-run"]].concat());
         assert_eq!(cli.done(&["keyspace", "list"])["keyspaces"].as_array().map(Vec::len), Some(1));
-        let point = pontoon_node::DriverStep::FillKeyspace.before().to_string();
+        let point = pontoon_node::internal::DriverStep::FillKeyspace.before().to_string();
         let (code, _, error) = cli.try_json(&[&restore[..], &["--failure-test", &point]].concat());
         assert!(code.is_none() && error.contains("dies here"), "{error}");
         read(&new, name, "k").await.expect_err("the keyspace must not look empty");
         write(&new, name, "k", "too early").await.expect_err("the keyspace takes no writes");
-        let point = pontoon_node::DriverStep::RestoreGroup.after().to_string();
+        let point = pontoon_node::internal::DriverStep::RestoreGroup.after().to_string();
         assert_eq!(cli.try_json(&[&restore[..], &["--failure-test", &point]].concat()).0, None);
         assert_eq!(read(&new, name, "k").await.expect("reads"), "saved");
         write(&new, name, "k", "later").await.expect("writes");

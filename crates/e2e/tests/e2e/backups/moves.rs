@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use pontoon_harness::{Cli, Cluster, Open, addressed, retry};
-use pontoon_node::DriverStep;
+use pontoon_node::internal::DriverStep;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{

@@ -1,9 +1,10 @@
 //! A one-off backup is a single restore point in the format of a continuous one, and every command reads it.
 
 use pontoon_harness::{Cli, Cluster, KEEP_HISTORY, Open, files, golden_directory};
-use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_node::internal::RegistryMachine;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest};
+use pontoon_registry::Registry;
 
 use super::{now, text};
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use pontoon_harness::{Cluster, Stage, addressed, retry, shipped};
-use pontoon_node::DriverStep;
+use pontoon_node::internal::DriverStep;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader,
@@ -117,7 +117,7 @@ async fn no_owner_reports_a_lower_term_or_revision_than_an_earlier_one() {
     let first = write(&home, "a", "k", "first").await.expect("writes");
     shipped(&stage, &home, ("keyspace", "a"), first).await;
     let then = retry("a restore point", || async {
-        let now = pontoon_archive::format_time(pontoon_cluster::now_ms());
+        let now = pontoon_archive::format_time(pontoon_common::now_ms());
         let (code, _, error) =
             other.cli(0).try_json(&["restore", &url, "--keyspace=a", "--at", &now, "--dry-run"]);
         if code == Some(0) { Ok(now) } else { Err(error) }

@@ -1,7 +1,7 @@
 //! A backup, a restore and a rewind report only what holds.
 
 use pontoon_harness::{Cluster, Open};
-use pontoon_node::DriverStep;
+use pontoon_node::internal::DriverStep;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 

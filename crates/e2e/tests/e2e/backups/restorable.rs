@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pontoon_archive::format_time;
 use pontoon_bucket::testing::Fault;
-use pontoon_cluster::now_ms;
+use pontoon_common::now_ms;
 use pontoon_harness::{Cluster, Stage, addressed, metric, retry};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 

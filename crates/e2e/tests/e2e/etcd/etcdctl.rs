@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use pontoon_harness::etcdctl::{attempt, available};
-use pontoon_harness::{case, Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, latest_hash, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, case, latest_hash, retry};
 
 /// Runs etcdctl and returns its standard output; panics with both outputs if it fails.
 fn run(store: &Remote, args: &[&str], input: Option<&str>) -> String {

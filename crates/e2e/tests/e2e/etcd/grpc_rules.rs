@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
-use pontoon_harness::{case, Cluster, Connection, Open, PATIENCE, addressed, json, put_request};
+use pontoon_harness::{Cluster, Connection, Open, PATIENCE, addressed, case, json, put_request};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use pontoon_harness::{ALLOWED, Cli, Cluster, KEEP_HISTORY, PATIENCE, copy_directory, pontoon, retry};
 use pontoon_kv::{Engine, EngineOptions};
-use pontoon_node::{CrashPoint, DriverStep};
+use pontoon_node::internal::{CrashPoint, DriverStep};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest};
 use pontoon_testing::variant;

@@ -1,10 +1,10 @@
 //! Dormant keyspaces, which are not loaded at startup, and all events that must load them.
 
 use pontoon_harness::{Cluster, addressed, json, metric, noise, pontoon_at, retry};
-use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, StatusRequest};
+use pontoon_registry::AUDIT_NAME;
 use serde_json::Value;
 
 const KEYSPACES: usize = 12;

@@ -1,6 +1,6 @@
 //! The bulk commands with `--from`, and the command-line conveniences that need a running store.
 
-use pontoon_harness::{case, Cluster, Open, pontoon};
+use pontoon_harness::{Cluster, Open, case, pontoon};
 use serde_json::{Value, json};
 
 /// Runs `pontoon keyspace ARGS -o json`. Returns the exit code and the document.

@@ -150,7 +150,7 @@ async fn backups_and_standbys_keep_the_trim_and_the_ids() {
     let point = async || {
         let applied = cli.done(&["log", "describe", "events"])["applied"].as_i64().expect("an index");
         shipped(&stage, &primary, ("log", "events"), applied).await;
-        let now = pontoon_archive::format_time(pontoon_cluster::now_ms());
+        let now = pontoon_archive::format_time(pontoon_common::now_ms());
         tokio::time::sleep(Duration::from_millis(50)).await;
         now
     };

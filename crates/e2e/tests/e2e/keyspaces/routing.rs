@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_harness::{case, Cluster, Open, addressed, pontoon, pontoon_at, retry};
+use pontoon_harness::{Cluster, Open, addressed, case, pontoon, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::CreateKeyspaceRequest;
 use pontoon_proto::v1::admin_client::AdminClient;

@@ -1,6 +1,6 @@
 //! Flow control and the bounds of send queues, as operators and clients see them.
 
-use pontoon_harness::{case, Cluster, json, pontoon, pontoon_at, retry};
+use pontoon_harness::{Cluster, case, json, pontoon, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 use tonic::{Code, Request};

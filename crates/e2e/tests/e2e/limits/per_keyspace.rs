@@ -1,6 +1,6 @@
 //! Per-keyspace limits: a tenant over its limit gets errors, and other tenants are not affected.
 
-use pontoon_harness::{case, Cluster, KEEP_HISTORY, addressed, json, put_request, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, case, json, put_request, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;

@@ -1,7 +1,8 @@
 //! Maintenance permits, and the finalization of upgrades.
 
 use pontoon_harness::{Cluster, free_ports, golden_directory, json, pontoon, pontoon_at, retry};
-use pontoon_node::meta::{ClusterVersion, Registry, RegistryMachine};
+use pontoon_node::internal::RegistryMachine;
+use pontoon_registry::{ClusterVersion, Registry};
 use serde_json::Value;
 
 /// Asks store `at` for a permit. Returns the refusal.

@@ -424,7 +424,8 @@ async fn member_lists_name_the_keyspace_at_each_store() {
 /// is from a single store with a zone, a listener bound to a keyspace, and a keyspace with settings.
 #[test]
 fn a_registry_of_version_3_opens_with_all_its_data() {
-    use pontoon_node::meta::{Registry, RegistryMachine};
+    use pontoon_node::internal::RegistryMachine;
+    use pontoon_registry::Registry;
     let golden = golden_directory("registry-3");
     assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x03");
     let registry = RegistryMachine::open(&golden, Registry::default()).expect("opens").1.borrow().clone();
@@ -443,7 +444,8 @@ fn a_registry_of_version_3_opens_with_all_its_data() {
 /// is from one of four stores in three zones.
 #[test]
 fn a_registry_of_the_fourth_version_keeps_its_demoted_voter() {
-    use pontoon_node::meta::{Registry, RegistryMachine};
+    use pontoon_node::internal::RegistryMachine;
+    use pontoon_registry::Registry;
     let golden = golden_directory("registry-4");
     assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x04");
     let registry = RegistryMachine::open(&golden, Registry::default()).expect("opens").1.borrow().clone();

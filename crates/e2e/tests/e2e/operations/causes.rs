@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{case, Cli, Cluster, Open, retry};
+use pontoon_harness::{Cli, Cluster, Open, case, retry};
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ServerTls};
 use serde_json::Value;

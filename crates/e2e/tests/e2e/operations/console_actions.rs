@@ -219,7 +219,7 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
         if status == 200 { Ok(()) } else { Err(result.to_string()) }
     })
     .await;
-    let before = json!({"time_ms": pontoon_cluster::now_ms()});
+    let before = json!({"time_ms": pontoon_common::now_ms()});
     pontoon(&cluster, &admin, &["keyspace", "delete", "cafe", "--yes", "--grace=0s"]);
     pontoon(&cluster, &admin, &["keyspace", "create", "cafe", "--closed"]);
     let restore = json!({"from": "cafe", "name": "cafe-closed", "at": before});

@@ -1,6 +1,6 @@
 //! The output of `status`, `explain`, `get`, `put` and `del` on real stores: healthy, with a full keyspace, and as stores fail.
 
-use pontoon_harness::{case, Cluster, KEEP_HISTORY, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, case, retry};
 use serde_json::Value;
 
 /// Runs a command against the first store, which is killed last.

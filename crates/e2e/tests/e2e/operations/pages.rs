@@ -1,6 +1,6 @@
 //! Runs the commands of the troubleshooting pages as written, against running or stopped stores.
 
-use pontoon_harness::{case, Cluster, repository};
+use pontoon_harness::{Cluster, case, repository};
 
 /// The commands of a page: indented lines that begin with `pontoon`, without what follows a `#`.
 fn commands(page: &str) -> Vec<Vec<String>> {

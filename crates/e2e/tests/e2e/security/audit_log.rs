@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_harness::{case, Cli, Cluster, Open, retry, text};
+use pontoon_harness::{Cli, Cluster, Open, case, retry, text};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use pontoon_proto::v1::admin_client::AdminClient;

@@ -243,7 +243,15 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
 
     // Restoring a backup from before a certificate's revocation does not undo the revocation.
     scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", &late_id]);
-    scene.admin.run(&["keyspace", "restore", "earlier", "--from", text(&backup), "--saved-name=tenant", "--with-credentials"]);
+    scene.admin.run(&[
+        "keyspace",
+        "restore",
+        "earlier",
+        "--from",
+        text(&backup),
+        "--saved-name=tenant",
+        "--with-credentials",
+    ]);
     assert!(scene.listed("earlier").contains(&"client late revoked".to_owned()));
     scene.assert_refused(&files(&late), "earlier").await;
 }
@@ -287,7 +295,7 @@ async fn a_point_in_time_restore_has_the_latest_certificates() {
         stage.restorable(group).await.ok_or_else(|| "not yet".to_owned())
     })
     .await;
-    let before = pontoon_archive::format_time(pontoon_cluster::now_ms());
+    let before = pontoon_archive::format_time(pontoon_common::now_ms());
     scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", &id]);
     let (renewed, _) = scene.issue("tenant", "renewed", &["--common-name=renewed"]);
     catalogued(&stage, "renewed").await;
@@ -316,7 +324,7 @@ async fn an_expiring_certificate_is_reported_until_it_is_revoked() {
             (String::new(), format!("pontoon_credential_end_timestamp_seconds{{kind=\"{kind}\"}}"));
         socket.read_to_string(&mut page).expect("a page");
         let end: f64 = page.lines().find_map(|line| line.strip_prefix(&name)?.trim().parse().ok())?;
-        Some(end - pontoon_cluster::now_ms() as f64 / 1000.0)
+        Some(end - pontoon_common::now_ms() as f64 / 1000.0)
     };
     let secret = scene.admin.run(&["keyspace", "credentials", "tenant", "--create", "--print=secret"]);
     for part in [

@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use pontoon_harness::{Background, Cli, golden_directory, retry, text, three_ports};
-use pontoon_node::meta::internal::Tenants;
-use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_node::internal::RegistryMachine;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::{AddCertificatesRequest, KeyspaceCertificate};
+use pontoon_registry::Registry;
+use pontoon_registry::internal::Tenants;
 use pontoon_tls::{Certificate, ClientTls, Summary};
 use serde_json::{Value, json};
 use tonic::Code;
@@ -191,14 +192,14 @@ async fn a_tenant_is_cloned_restored_explained_and_moved_with_its_shards() {
     source.fail(&source.move_to("dev-events", &target), "is a shard of dev");
     let moving = source.move_to("dev", &target);
     source.fail(
-        &format!("{moving} --failure-test {}", pontoon_node::DriverStep::HandOver.after()),
+        &format!("{moving} --failure-test {}", pontoon_node::internal::DriverStep::HandOver.after()),
         "dies here",
     );
     source.run(&format!("{moving} --cancel"));
     assert_eq!(source.get("dev-events", &own).await, "dev-events");
     target.fail("keyspace describe dev-pods", "no keyspace");
     source.fail(
-        &format!("{moving} --failure-test {}", pontoon_node::DriverStep::RestoreGroup.after()),
+        &format!("{moving} --failure-test {}", pontoon_node::internal::DriverStep::RestoreGroup.after()),
         "dies here",
     );
     source.run(&moving);
@@ -260,7 +261,7 @@ async fn a_load_does_not_join_the_keyspaces_of_two_tenants() {
     other.fail(&format!("restore {backup} --keyspace dev-events"), "may be another tenant");
 
     // An interrupted clone has left a shard.
-    let point = pontoon_node::DriverStep::FillKeyspace.after();
+    let point = pontoon_node::internal::DriverStep::FillKeyspace.after();
     site.fail(&format!("keyspace clone dev web --failure-test {point}"), "dies here");
     site.issue("plain", "--create", "plain");
     site.run(&format!("keyspace save plain --to {file}"));

@@ -7,7 +7,8 @@ use std::fs;
 use std::path::Path;
 
 use pontoon_harness::{Cli, Cluster, Open, copy_directory, golden_directory, retry};
-use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_node::internal::RegistryMachine;
+use pontoon_registry::Registry;
 use serde_json::Value;
 
 /// Recreates what the repository omits: trailing zeroes of large files, and empty directories.

@@ -3,9 +3,10 @@
 use std::fs;
 
 use pontoon_harness::{Cluster, Open, golden_directory, with_token};
-use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_node::internal::RegistryMachine;
 use pontoon_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_registry::Registry;
 use serde_json::{Map, Value};
 
 /// Returns whether `now` equals `then`, apart from fields that a later release has added.

@@ -7,10 +7,11 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use pontoon_cluster::{change_registry, now_ms};
-use pontoon_node::meta::meta_command::{Change, CloseGroup, PutOperator};
-use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole};
+use pontoon_cluster::change_registry;
+use pontoon_common::now_ms;
 use pontoon_proto::v1::{self as api, AddOperatorRequest};
+use pontoon_registry::meta_command::{Change, CloseGroup, PutOperator};
+use pontoon_registry::{DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole};
 use prost::Message as _;
 
 use super::AuditLog;

@@ -5,9 +5,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_cluster::escape_unprintable;
-use pontoon_node::meta::OperatorRole;
+use pontoon_common::escape_unprintable;
 use pontoon_proto::v1::KeyspaceOutcome;
+use pontoon_registry::OperatorRole;
 use prost::Message as _;
 use serde_json::json;
 

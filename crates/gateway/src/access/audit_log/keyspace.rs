@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use pontoon_cluster::change_registry;
 use pontoon_node::Node;
-use pontoon_node::meta::meta_command::{Change, CloseGroup, CreateGroup, LimitGroup};
-use pontoon_node::meta::{AUDIT_NAME, GroupKind, Registry, VOTERS_MAX, kept_limits};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest};
 use pontoon_proto::v1::KeyspaceLimits;
+use pontoon_registry::meta_command::{Change, CloseGroup, CreateGroup, LimitGroup};
+use pontoon_registry::{AUDIT_NAME, GroupKind, Registry, VOTERS_MAX, kept_limits};
 use tonic::Status;
 
 use super::format::{Class, key_at};

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use pontoon_cluster::internal::{Event, EventKind};
-use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, Registry};
+use pontoon_common::{Event, EventKind};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
+use pontoon_registry::{AUDIT_NAME, ClusterVersion, Registry};
 use ring::digest::{SHA256, digest};
 use tokio::sync::Notify;
 use tokio::time::timeout;

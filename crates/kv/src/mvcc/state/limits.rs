@@ -15,11 +15,11 @@ use tonic::{Code, Status};
 
 use super::Keyspace;
 use crate::accounts::Account;
-use crate::cause::FailureCause;
 use crate::check::Limits;
 use crate::error::outcome;
 use crate::limits::demand::{Demand, DemandTracker};
 use crate::limits::token_bucket::{TokenBucket, lock};
+use pontoon_proto::FailureCause;
 
 /// The retry delay that is suggested when a keyspace is at its limit of watchers, leases or connections. Time
 /// alone does not lift these limits: a client has to release something first.
@@ -354,8 +354,8 @@ impl Tenant for Keyspace {
 impl Keyspace {
     /// Whether writes that are proposed through this store record the client's identity and the time.
     #[must_use]
-    #[doc(hidden)]
-    pub fn records_authors(&self) -> bool {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn records_authors(&self) -> bool {
         self.allowance.records_authors.load(Ordering::Relaxed)
     }
 
@@ -420,8 +420,8 @@ impl Keyspace {
     ///
     /// # Errors
     /// The keyspace is at its limit.
-    #[doc(hidden)]
-    pub fn take_connection(self: &Arc<Self>, limited: &Limited) -> Result<QuotaPermit, Status> {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn take_connection(self: &Arc<Self>, limited: &Limited) -> Result<QuotaPermit, Status> {
         let count = self.allowance.connections.load(Ordering::Relaxed) as u64
             + limited.elsewhere.connections.load(Ordering::Relaxed);
         limited.admit_one("connections", count, limited.limits.connections)?;
@@ -439,22 +439,22 @@ impl Keyspace {
 
     /// The number of the keyspace's leases.
     #[must_use]
-    #[doc(hidden)]
-    pub fn lease_count(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn lease_count(&self) -> usize {
         self.leases().len()
     }
 
     /// The number of the keyspace's watchers on this store.
     #[must_use]
-    #[doc(hidden)]
-    pub fn watch_count(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn watch_count(&self) -> usize {
         self.allowance.watches.load(Ordering::Relaxed)
     }
 
     /// The number of the keyspace's connections on this store, tracked only while it has a connection limit.
     #[must_use]
-    #[doc(hidden)]
-    pub fn connection_count(&self) -> usize {
+    #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
+    pub(crate) fn connection_count(&self) -> usize {
         self.allowance.connections.load(Ordering::Relaxed)
     }
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pontoon_raft_core::types::StoreId;
-use pontoon_transport::{Direction, LinkReport, LinkStatus};
+use pontoon_transport::internal::LinkReport;
+use pontoon_transport::{Direction, LinkStatus};
 
 use crate::elections::leader_policy::{Candidate, Choice, choose, is_uneven};
 use crate::meta::{GroupRecord, Registry};

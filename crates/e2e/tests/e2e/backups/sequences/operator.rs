@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pontoon_harness::retry;
-use pontoon_node::DriverStep;
+use pontoon_node::internal::DriverStep;
 use pontoon_tls::Certificate;
 
 use super::Run;

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use pontoon_harness::{Cli, Cluster, PATIENCE, Process, Stage};
-use pontoon_node::CrashPoint;
+use pontoon_node::internal::CrashPoint;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};

@@ -12,7 +12,7 @@ mod websocket;
 use std::collections::HashMap;
 use std::path::Path;
 
-use pontoon_harness::{case, Answer, Cluster, Connection, Etcd, Open};
+use pontoon_harness::{Answer, Cluster, Connection, Etcd, Open, case};
 use serde_json::Value;
 
 use table::{Case, Part};

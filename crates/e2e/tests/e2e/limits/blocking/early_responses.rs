@@ -1,6 +1,6 @@
 //! Requests that are refused before they are read or decoded.
 
-use pontoon_harness::{case, Cluster, Connection, Open, pontoon};
+use pontoon_harness::{Cluster, Connection, Open, case, pontoon};
 use pontoon_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use super::cap::MemoryCap;
