@@ -48,13 +48,13 @@ operator *flags:
 # Vault with its default settings, while each store is killed in turn; needs root, vault and etcdctl.
 vault:
     cargo build --locked -p pontoon-server
-    crates/server/tests/foreign/vault.sh target/debug/pontoon
+    tests/foreign/vault.sh target/debug/pontoon
 
 # The Helm chart in a real single-node Kubernetes cluster; the script lists what it needs. Set PREVIOUS_PONTOON to upgrade from 0.3's server.
 kubelet:
     cargo build --locked -p pontoon-server
     cargo build --locked --manifest-path operator/Cargo.toml
-    crates/server/tests/foreign/kubelet.sh target/debug/pontoon operator/target/debug/pontoon-operator
+    tests/foreign/kubelet.sh target/debug/pontoon operator/target/debug/pontoon-operator
 
 # Loads a running cluster (`pontoon dev`, or etcd) with 1, 64 and 256 clients in turn.
 bench endpoints="127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379" duration="10s":

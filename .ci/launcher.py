@@ -1,1 +1,1 @@
-../crates/harness/launcher.py
+../tests/harness/launcher.py

@@ -6,6 +6,7 @@
 //! | file | job |
 //! |---|---|
 //! | `diagnosis/facts.rs` | lookups, and formatting of names, sizes and durations |
+//! | `diagnosis/readings.rs` | latencies and CPU waits in one store's report |
 //! | `diagnosis/kind.rs` | the kinds of problems on which code decides |
 //! | `diagnosis/evidence.rs` | what a verdict rests on, and what it has not checked |
 //! | `diagnosis/quorum.rs` | unresponsive stores, and groups without a leader |
@@ -50,6 +51,7 @@ mod history;
 mod kind;
 mod maintenance;
 mod quorum;
+mod readings;
 mod removals;
 mod replication;
 pub mod security;

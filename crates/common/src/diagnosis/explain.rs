@@ -13,7 +13,8 @@ use serde::Serialize;
 use super::facts::{Facts, counted, entries, listed, time, titled, voters};
 use super::kind::ProblemKind;
 use super::quorum::{hung_disks_advice, lost_stores, silence, stuck_stores};
-use super::stores::{hangs, latency, pending};
+use super::readings::latency;
+use super::stores::{hangs, pending};
 use super::{Problem, Severity, groups, problems, slowness, traffic};
 
 /// A follower that has not responded for this long counts as unresponsive rather than slow.

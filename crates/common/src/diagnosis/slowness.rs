@@ -8,7 +8,8 @@ use serde::Serialize;
 
 use super::facts::{Facts, counted, listed, time, titled, voters};
 use super::kind::ProblemKind;
-use super::stores::{is_slow, latency, starved_percent};
+use super::readings::{latency, starved_percent};
+use super::stores::is_slow;
 use super::{Problem, Severity};
 
 /// The latency is split into its parts from this value on, and is a problem from `SLOW_US` on.

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use pontoon_proto::peer::HANGING_DISK_WAIT;
-use pontoon_proto::v1::{
-    CertificateHealth, CpuTimes, DiskHealth, FollowingBackup, Latency, StoreHealth, Usage,
-};
+use pontoon_proto::v1::{CertificateHealth, DiskHealth, FollowingBackup, StoreHealth, Usage};
 
 use super::capacity::{FULL_PERCENT, advice};
 use super::facts::{DAY_MS, Facts, counted, entries, listed, size, time};
 use super::kind::ProblemKind;
+use super::readings::{latency, starved_percent};
 use super::{Problem, Severity, damage, symptoms};
 use crate::build_info::BuildInfo;
 use crate::disk_space::nearly_full_below;
@@ -18,8 +17,6 @@ use crate::disk_space::nearly_full_below;
 const SYNC_SLOW_US: u64 = 100_000;
 /// The minimum number of disk syncs in the last minute for a store's sync latency to be meaningful.
 const SYNCS_MIN: u64 = 20;
-/// A store lacks CPU if its threads wait for one longer than they run, and on average this long each time.
-const CPU_WAIT_US: u64 = 2000;
 /// Clock skew above this is reported as a problem. Logins, certificate validation and log timestamps depend
 /// on the clocks.
 const CLOCK_SKEW_MS: u64 = 2000;
@@ -145,23 +142,11 @@ pub(super) fn is_slow(report: &StoreHealth) -> bool {
     })
 }
 
-/// Returns the percentage of their runnable time that the store's threads waited, if it lacks CPU.
-pub(super) fn starved_percent(report: &StoreHealth) -> Option<u64> {
-    let CpuTimes { running_us, waiting_us, turns } = report.cpu?;
-    (waiting_us > running_us && waiting_us >= turns * CPU_WAIT_US)
-        .then(|| waiting_us * 100 / (waiting_us + running_us))
-}
-
 /// Describes how long the store's disk has been hanging; `None` if it is not.
 pub(super) fn pending(facts: &Facts<'_>, store: u64) -> Option<String> {
     let report = facts.report(store)?;
     let disk = report.disk.as_ref().filter(|disk| hangs(disk))?;
     Some(format!("a sync has lasted for {} on {}", time(disk.sync_pending_ms), report.name))
-}
-
-/// Returns the store's latency statistics with this name.
-pub(super) fn latency<'a>(report: &'a StoreHealth, what: &str) -> Option<&'a Latency> {
-    report.latencies.iter().find(|latency| latency.what == what)
 }
 
 /// Whether a standby's reported lag is measured. Otherwise it is an upper bound.

@@ -8,7 +8,7 @@ use pontoon_proto::v1::{CallInterval, LinkSymptoms, StoreHealth, Symptoms};
 
 use super::costs::tenant_rates;
 use super::facts::{Facts, counted, listed, size, time};
-use super::stores::{latency, starved_percent};
+use super::readings::{latency, starved_percent};
 use super::{Problem, Severity, is_healthy};
 
 /// Pauses are a problem from this number on, until the last is this old.

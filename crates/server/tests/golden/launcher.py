@@ -1,1 +1,1 @@
-../../../harness/launcher.py
+../../../../tests/harness/launcher.py

@@ -136,7 +136,7 @@ fn deployments_use_flags_that_exist() {
 /// Returns the names of the functions in all crates.
 fn functions() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for path in files(&repository().join("crates"), ".rs") {
+    for path in ["crates", "tests"].iter().flat_map(|directory| files(&repository().join(directory), ".rs")) {
         let source = text(&std::fs::read(path).expect("readable"));
         names.extend(source.split("fn ").filter_map(|rest| Some(rest.split_once('(')?.0.to_owned())));
     }

@@ -2,7 +2,7 @@
 //!
 //! Plain `cargo test` runs them, so they must be quick and portable. They need no program except Bash, no root, no git
 //! checkout, no `/proc` and no address except 127.0.0.1, and they never skip. Every other test of real stores belongs in
-//! `crates/e2e`.
+//! `tests/e2e`.
 
 mod advice;
 mod archive;

@@ -1,6 +1,6 @@
 //! `pontoon-bucket` against a real S3-compatible server, which checks signatures.
 
-#[path = "../../../../bucket/tests/objects.rs"]
+#[path = "../../../../../crates/bucket/tests/objects.rs"]
 mod objects;
 
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Seven secure stores behind a TCP load balancer, with the events and the clients of the simulation's scenario `steadiness`.
 //!
 //! `PONTOON_SEED` chooses the faults' order, and whether their store leads. `PONTOON_FOREIGN_CLIENTS` names a directory of further
-//! clients, which `crates/e2e/clients/run` builds.
+//! clients, which `tests/e2e/clients/run` builds.
 
 use std::io::{BufRead as _, BufReader, PipeWriter};
 use std::process::{Command, Stdio};

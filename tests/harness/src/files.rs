@@ -5,7 +5,7 @@ use std::process::Command;
 
 /// Returns the root directory of the repository.
 pub fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate is in `crates`")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate is in `tests`")
 }
 
 /// All files below a directory whose paths contain `part`, sorted.

@@ -5,7 +5,7 @@
 //! `PONTOON_SEED` and `PONTOON_SCRIPTS` set the seed and the number of scripts. A failure prints the command
 //! that reproduces it.
 
-#[path = "../../../../reconnect/examples/script/mod.rs"]
+#[path = "../../../../../crates/reconnect/examples/script/mod.rs"]
 mod script;
 
 use std::env;

@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
     cluster.leader(&[0]).await;
-    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../etcd-file/tests/files");
+    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/etcd-file/tests/files");
     // The hashes are those that `etcdctl endpoint hashkv` reported on the source.
     for (version, hash) in [("3.4.23", 1_474_311_519_u32), ("3.5.30", 2_568_311_964)] {
         let name = format!("from-{}", version.replace('.', "-"));

@@ -197,7 +197,7 @@ impl Model {
 
     /// Compacts to one of the last three revisions, which are the ones that a watch resumes from.
     pub(super) async fn compact(&mut self, server: &Server, random: &mut Random) {
-        let revision = self.revision() - random.below(3) as i64;
+        let revision = self.revision() - random.below(3);
         call!(server, KvClient.compact(CompactionRequest { revision, physical: true }), "compacted");
         self.history = self.history.split_off(&revision);
     }

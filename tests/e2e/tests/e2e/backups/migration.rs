@@ -249,7 +249,8 @@ async fn an_export_renews_a_lease_while_it_catches_up() {
 async fn files_and_directories_of_etcd_are_not_mistaken() {
     let cluster = Cluster::start(1, &[]);
     let (cli, member) = (cluster.cli(0), cluster.beside("etcd"));
-    let snapshot = concat!(env!("CARGO_MANIFEST_DIR"), "/../etcd-file/tests/files/etcd-3.5.30.snapshot");
+    let snapshot =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/etcd-file/tests/files/etcd-3.5.30.snapshot");
     let (snapshot, database) = (std::fs::read(snapshot).expect("a snapshot"), member.join("member/snap/db"));
     std::fs::create_dir_all(member.join("member/snap")).expect("a directory");
     std::fs::write(&database, &snapshot[..snapshot.len() - 32]).expect("written");

@@ -116,7 +116,7 @@ async fn nothing_that_others_send_changes_the_verdict_on_a_tenant_or_the_cluster
                 }
             }
             if random.below(10) == 0 {
-                let (alarm, member_id) = (1 + random.below(2) as i32, random.below(2) as u64);
+                let (alarm, member_id) = (1 + random.below(2), random.below(2) as u64);
                 let raise = AlarmRequest { action: AlarmAction::Activate.into(), alarm, member_id };
                 let _ = MaintenanceClient::new(channel)
                     .alarm(tonic::Request::from_parts(metadata, Default::default(), raise))

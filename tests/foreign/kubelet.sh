@@ -9,7 +9,7 @@
 # The node is a container without a network, which sees this machine's programs read-only. KEEP=1 keeps the logs.
 set -euo pipefail
 script=$(realpath "$0")
-repository=$(realpath "${script%/*}/../../../..")
+repository=$(realpath "${script%/*}/../..")
 chart=$repository/deploy/helm/pontoon
 
 if [[ ${1-} != --inside ]]; then
