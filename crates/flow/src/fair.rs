@@ -69,7 +69,7 @@ const BUSY_INTERVALS: u64 = 3;
 const EPOCH_US: u64 = 15_000_000;
 /// After a tenant has run several range scans at once, it counts as scan-heavy for this long. The caller runs
 /// such a tenant's scans at low CPU priority.
-const SCAN_HEAVY_US: u64 = 1_000_000;
+pub const SCAN_HEAVY_US: u64 = 1_000_000;
 /// Limit on the total bytes of all queued requests. A single tenant can fill at most half.
 pub(crate) const QUEUED_BYTES_MAX: u64 = 128 << 20;
 /// Bytes that each queued request counts against `QUEUED_BYTES_MAX` in addition to the size of its message.

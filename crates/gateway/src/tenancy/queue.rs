@@ -139,7 +139,9 @@ impl FairQueue {
             bytes: bytes as u64,
         };
         let (entered, is_scan_heavy) = self.enter(request);
-        tenant.set_low_priority(is_scan_heavy);
+        if is_scan_heavy {
+            tenant.lower_priority(Duration::from_micros(fair::SCAN_HEAVY_US));
+        }
         if !matches!(entered, Entered::Started(_)) {
             tenant.note_delay();
         }

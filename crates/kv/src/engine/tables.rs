@@ -20,7 +20,6 @@ use crate::engine::format;
 use crate::engine::group_commit::GroupCommit;
 use crate::engine::{layout, quarantine};
 use crate::error::StoreError;
-use crate::limits::low_priority::LowPriority;
 use crate::limits::responses::ResponsePools;
 use crate::mvcc::compaction::deferrals::Deferrals;
 use crate::mvcc::slot::{self, SlotMeta};
@@ -95,7 +94,6 @@ pub(crate) struct Tables {
     /// Whether a standby has fenced all keyspaces of the cluster.
     pub(crate) is_taken_over: AtomicBool,
     pub(crate) fence_gate: FenceGate,
-    pub(crate) low_priority: LowPriority,
     /// The periodic progress notifications that were skipped under overload.
     pub(crate) skipped_progress: AtomicU64,
     /// The limits of keyspaces that have none of their own. Set when background maintenance starts.
@@ -139,7 +137,6 @@ impl Tables {
             accounts: Arc::default(),
             is_taken_over: AtomicBool::new(false),
             fence_gate: FenceGate::default(),
-            low_priority: LowPriority::default(),
             skipped_progress: AtomicU64::new(0),
             default_limits: OnceLock::new(),
             undecodable: Mutex::default(),

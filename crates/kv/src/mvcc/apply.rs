@@ -206,10 +206,12 @@ impl KeyspaceMachine {
         Ok(())
     }
 
-    /// Publishes the committed state to readers.
+    /// Publishes the committed state to readers and watchers.
     fn show(&mut self) {
         let control = self.writer.take_changed_control();
         self.shared.publish(&self.writer.meta, self.writer.once.floor(), control);
+        let records = std::mem::take(&mut self.writer.unannounced);
+        self.shared.announce(&self.writer.meta, &records);
         self.engine.note_changed(&self.shared);
     }
 

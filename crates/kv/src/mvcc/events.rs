@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use pontoon_platform::task::in_order;
-use pontoon_proto::mvccpb::Event;
+use bytes::Bytes;
 use pontoon_proto::mvccpb::event::EventType;
+use pontoon_proto::mvccpb::{Event, KeyValue};
 
 use crate::db::{self, Table};
 use crate::error::StoreError;
@@ -17,15 +17,16 @@ use crate::mvcc::state::Keyspace;
 use crate::mvcc::{compaction, keys};
 
 /// The size limit of one batch (page) of new events, which is read once for all up-to-date watchers.
-const PAGE_BYTES: usize = 512 << 10;
+pub(super) const PAGE_BYTES: usize = 512 << 10;
+/// The most pages that the reading task distributes in one job of the blocking pool.
+const PAGES_PER_JOB: usize = 32;
 
 /// A revision whose events take more memory than this is not read for all up-to-date watchers at once. Each watch stream
 /// reads the events that it wants, in parts (`services/watch/large_revision.rs`).
 const SHARED_REVISION_BYTES_MAX: usize = 16 << 20;
 
-/// Bounds on the new events that are distributed on a runtime thread: their memory, and the watchers that they may match.
+/// The most memory of the events that a lagging watcher reads on a runtime thread.
 const IN_PLACE_BYTES_MAX: usize = 32 << 10;
-const IN_PLACE_WATCHERS_MAX: usize = 128;
 /// A watcher that lags by at most this many revisions catches up on a runtime thread.
 const IN_PLACE_REVISIONS_MAX: i64 = 128;
 
@@ -64,15 +65,10 @@ impl Keyspace {
 
     /// Reads the next batch of new events for the up-to-date watchers. Compacted revisions stay readable here
     /// until the background removal reaches them, so a compaction does not cancel those watchers. Returns `None` if the
-    /// first revision exceeds `revision_bytes_max`.
-    fn new_events(
-        &self,
-        from: i64,
-        prev_kv: bool,
-        revision_bytes_max: usize,
-    ) -> Result<Option<Page>, StoreError> {
-        let bytes = PAGE_BYTES.min(revision_bytes_max);
-        let bounds = Bounds { bytes, first_revision_bytes: revision_bytes_max, skipped_bytes: usize::MAX };
+    /// first revision exceeds [`SHARED_REVISION_BYTES_MAX`].
+    fn new_events(&self, from: i64, prev_kv: bool) -> Result<Option<Page>, StoreError> {
+        let first_revision_bytes = SHARED_REVISION_BYTES_MAX;
+        let bounds = Bounds { bytes: PAGE_BYTES, first_revision_bytes, skipped_bytes: usize::MAX };
         let read_snapshot = self.read_snapshot()?;
         let mut page = page(&read_snapshot, Revision { main: from, sub: 0 }, bounds, prev_kv, &|_| true)?;
         if page.compact_revision > from {
@@ -81,25 +77,26 @@ impl Keyspace {
             let raised_to = self.raised_to.load(Ordering::Acquire);
             page.compact_revision = page.compact_revision.min(raised_to.max(removed + 1));
         }
-        Ok((page.rest.is_none() && page.events_memory() <= revision_bytes_max).then_some(page))
+        Ok((page.rest.is_none() && page.events_memory() <= first_revision_bytes).then_some(page))
     }
 
-    /// Distributes a few new events on the calling thread, which saves two hand-offs between threads. Returns false, and
-    /// distributes nothing, if that could take long.
-    fn distribute_in_place(&self, from: i64, prev_kv: bool) -> bool {
-        if self.reads_at_low_priority() || self.hub.watchers() > IN_PLACE_WATCHERS_MAX {
-            return false;
+    /// Reads and distributes the events that the apply step has left. Returns the revision whose events could not be distributed.
+    fn distribute_backlog(&self, mut from: i64, prev_kv: bool) -> Result<(), i64> {
+        for _ in 0..PAGES_PER_JOB {
+            let page = self.new_events(from, prev_kv).ok().flatten().ok_or(from)?;
+            self.hub.distribute(from, prev_kv, &page);
+            if page.next > page.revision {
+                break;
+            }
+            from = page.next;
         }
-        let read = db::if_in_memory(|| self.new_events(from, prev_kv, IN_PLACE_BYTES_MAX));
-        let Some(Ok(Some(page))) = read else { return false };
-        self.hub.distribute(from, prev_kv, &page);
-        true
+        Ok(())
     }
 
     /// Reads all events of `interest` since the revision `from` on the calling thread. Returns `None` if that could take long.
     /// When a store stops, thousands of watchers resume at the others, and most have missed only a few changes.
     pub(crate) fn recent_events(&self, interest: &Interest, from: i64) -> Option<Page> {
-        if self.reads_at_low_priority() || self.revision() - from > IN_PLACE_REVISIONS_MAX {
+        if self.revision() - from > IN_PLACE_REVISIONS_MAX {
             return None;
         }
         let (bytes, range) = (IN_PLACE_BYTES_MAX, KeyRange::new(&interest.key, &interest.range_end));
@@ -172,7 +169,8 @@ fn page(
                 skipped += key.len() + record.len();
                 continue;
             }
-            let event = event(read_snapshot, revision, record, prev_kv)?;
+            let record = Bytes::copy_from_slice(record);
+            let event = event(revision, &record, prev_kv.then_some(read_snapshot))?;
             bytes += Page::memory(&event);
             let bytes_max = if is_first { bounds.first_revision_bytes } else { bounds.bytes };
             if bytes <= bytes_max || page.events.is_empty() {
@@ -191,59 +189,56 @@ fn page(
     Ok(page)
 }
 
-fn event(
-    read_snapshot: &ReadSnapshot<'_>,
+/// Returns the event of a record of `history`, and shares that record's buffer. The previous version is read from `previous`.
+pub(super) fn event(
     revision: Revision,
-    record: &[u8],
-    prev_kv: bool,
+    record: &Bytes,
+    previous: Option<&ReadSnapshot<'_>>,
 ) -> Result<Event, StoreError> {
     let version = Version::decode(record)?;
-    let kv = records::key_value(revision, record, true)?;
     let kind = if version.deletion { EventType::Delete } else { EventType::Put };
-    let mut event = Event { r#type: kind.into(), kv: Some(kv), prev_kv: None };
-    if prev_kv
+    let mut event = Event { r#type: kind.into(), kv: Some(shared(revision, record)?), prev_kv: None };
+    if let Some(ReadSnapshot { snapshot, slot, meta, .. }) = previous
         && let Some(old) = version.superseded
         // A compacted version is not returned, even if it is still on disk.
-        && revision.main > read_snapshot.meta.compact_revision
-        && let Some(record) = read_snapshot.snapshot.get(Table::History, keys::history_key(read_snapshot.slot, old))?
+        && revision.main > meta.compact_revision
+        && let Some(record) = snapshot.get(Table::History, keys::history_key(*slot, old))?
     {
-        event.prev_kv = Some(records::key_value(old, &record, true)?);
+        // A small record would keep its whole page in memory.
+        let fills_page = record.len() >= Table::History.leaf_bytes_max();
+        event.prev_kv =
+            Some(if fills_page { shared(old, &record)? } else { records::key_value(old, &record, true)? });
     }
     Ok(event)
 }
 
-/// The task that reads new events for a keyspace's up-to-date watchers, until there are none or the replica
+fn shared(revision: Revision, record: &Bytes) -> Result<KeyValue, StoreError> {
+    let Version { key, value, create, version, lease, .. } = Version::decode(record)?;
+    let (key, value) = (record.slice_ref(key), record.slice_ref(value));
+    Ok(KeyValue { key, create_revision: create, mod_revision: revision.main, version, value, lease })
+}
+
+/// The task that reads the new events which the apply step has not distributed, until the hub has no watchers or the replica
 /// is closed.
 pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
-    let (mut revision, mut ended) = (keyspace.subscribe(), std::pin::pin!(keyspace.ended()));
-    let unread = &keyspace.physical.unread;
-    let mut was_idle = false;
+    let (unread, mut ended) = (&keyspace.physical.unread, std::pin::pin!(keyspace.ended()));
     while let Some((from, with_prev)) = keyspace.hub.wanted(unread) {
-        if *revision.borrow_and_update() < from {
-            was_idle = true;
+        if keyspace.revision() < from {
             pontoon_platform::select! {
-                Ok(()) = in_order(revision.changed()) => continue,
-                () = keyspace.hub.emptied.notified() => continue,
+                () = keyspace.hub.wake_reader.notified() => continue,
                 () = &mut ended => {}
             }
             return unread.store(i64::MAX, Ordering::Release);
         }
-        // A backlog is read on another thread, so that this task does not run without yielding.
-        if std::mem::take(&mut was_idle) && keyspace.distribute_in_place(from, with_prev) {
-            continue;
-        }
-        let (reads, (done, handed_out)) = (Arc::clone(&keyspace), tokio::sync::oneshot::channel());
+        let (reads, (done, outcome)) = (Arc::clone(&keyspace), tokio::sync::oneshot::channel());
         // Distributing a page to thousands of watchers takes milliseconds, too long for a runtime thread.
-        keyspace.run_long_read(move || {
-            if let Ok(Some(page)) = reads.new_events(from, with_prev, SHARED_REVISION_BYTES_MAX) {
-                reads.hub.distribute(from, with_prev, &page);
-                let _ = done.send(());
-            }
+        keyspace.run_event_read(move || {
+            let _ = done.send(reads.distribute_backlog(from, with_prev));
         });
-        if handed_out.await.is_err() {
+        if let Err(failed) = outcome.await.unwrap_or(Err(from)) {
             // The revision is too large, or the read failed. Hand the watchers back to their streams, which read
             // it themselves and report any error to their clients.
-            keyspace.hub.drop_all_watchers(from);
+            keyspace.hub.drop_all_watchers(failed);
         }
     }
 }

@@ -1,9 +1,9 @@
 //! The watch hub: reads new events once, and fans them out to all watchers that are caught up. This module
 //! calls them *followers* (etcd: synced watchers); they have nothing to do with Raft followers.
 //!
-//! One task per watched keyspace reads new events a page at a time, and puts the events that match each
-//! watcher into its stream's mailbox. The cost of a write is therefore proportional to the watchers that it
-//! matches, not to all watchers or streams.
+//! The apply step puts the events that match each watcher into its stream's mailbox (`applied_events.rs`). If that could take
+//! long, one task per watched keyspace reads them a page at a time (`events.rs`). The cost of a write is therefore proportional
+//! to the watchers that it matches, not to all watchers or streams.
 //!
 //! A watcher that lags, because it starts in the past or its mailbox is full, is not served by the hub. Its
 //! stream reads the history for it, with backpressure from the client, until it has caught up. The switch
@@ -24,7 +24,7 @@ use crate::limits::responses::{ResponseCharge, StreamMemory};
 
 /// The maximum bytes of events queued for one stream, or one page if that is larger. A watcher that exceeds
 /// it is dropped from the hub, and catches up from the history.
-const MAILBOX_BYTES_MAX: usize = 1 << 20;
+const MAILBOX_BYTES_MAX: usize = 8 << 20;
 /// The maximum memory for all watchers' copies of one batch (page) of events; many watchers may match the
 /// same keys. Watchers beyond the limit read those events from the history themselves.
 const SHARES_BYTES_MAX: usize = 32 << 20;
@@ -167,8 +167,8 @@ pub(crate) struct Hub {
     /// Whether the last page went to more than [`FAN_OUT_WATCHERS`] watchers.
     is_fanning_out: AtomicBool,
     turn: Semaphore,
-    /// Notified when the hub's last watcher leaves.
-    pub(super) emptied: Notify,
+    /// Notified when the hub's last watcher leaves, and when the apply step has left events to the reading task.
+    pub(super) wake_reader: Notify,
 }
 
 impl Default for Hub {
@@ -177,7 +177,7 @@ impl Default for Hub {
             state: Mutex::default(),
             is_fanning_out: AtomicBool::default(),
             turn: Semaphore::new(RESPONSES_PER_TURN),
-            emptied: Notify::new(),
+            wake_reader: Notify::new(),
         }
     }
 }
@@ -216,16 +216,16 @@ impl Hub {
     /// far. `current` is a revision of this keyspace that the caller read earlier.
     pub(crate) fn follow(&self, follower: &Arc<SyncedWatcher>, current: i64) -> Followed {
         let mut state = lock(&self.state);
-        let next = if state.runs { state.next } else { current + 1 };
-        if follower.from < next {
+        if follower.from < state.next_or(current) {
             return Followed::Behind;
         }
-        let interest = &follower.interest;
-        state.interests.insert(&interest.key, &interest.range_end, Arc::clone(follower));
-        state.followers += 1;
-        state.with_prev += usize::from(interest.prev_kv);
-        state.next = next;
-        if mem::replace(&mut state.runs, true) { Followed::Yes } else { Followed::First }
+        state.insert(follower, current)
+    }
+
+    /// Subscribes a watcher to all events that the hub has not distributed yet. Also returns the first revision of those.
+    pub(super) fn follow_from_now(&self, follower: &Arc<SyncedWatcher>, current: i64) -> (Followed, i64) {
+        let mut state = lock(&self.state);
+        (state.insert(follower, current), state.next)
     }
 
     /// Throttles watch streams while events go to many watchers, and returns how many of its `wanted` responses
@@ -240,17 +240,12 @@ impl Hub {
         granted
     }
 
-    /// Returns the number of watchers that the hub serves.
-    pub(super) fn watchers(&self) -> usize {
-        lock(&self.state).followers
-    }
-
     /// Removes a watcher from the hub, if the hub serves it.
     pub(crate) fn leave(&self, follower: &Arc<SyncedWatcher>) {
         let mut state = lock(&self.state);
         state.remove(follower);
         if state.followers == 0 {
-            self.emptied.notify_one();
+            self.wake_reader.notify_one();
         }
     }
 
@@ -284,10 +279,55 @@ impl Hub {
         state.runs.then(|| (state.next, state.with_prev > 0))
     }
 
-    /// Queues the events of `page`, which begins at the revision `from`, for the watchers that they match.
+    /// Locks the hub for the apply step. Returns `None` if another thread holds the lock.
+    pub(super) fn try_lock(&self) -> Option<Locked<'_>> {
+        self.state.try_lock().ok().map(|state| Locked { hub: self, state })
+    }
+
+    /// Queues the events of `page`, which begins at the revision `from`, for the watchers that they match. Does nothing if the apply
+    /// step has distributed that revision meanwhile.
     pub(super) fn distribute(&self, from: i64, with_prev: bool, page: &Page) {
-        assert!(page.rest.is_none(), "a delivery holds complete revisions");
+        let mut locked = Locked { hub: self, state: lock(&self.state) };
+        if locked.state.next == from {
+            locked.distribute(with_prev, page);
+        }
+    }
+
+    /// Unsubscribes all watchers from new events, unless the revision `from` has been distributed. They read the history themselves.
+    pub(super) fn drop_all_watchers(&self, from: i64) {
         let mut state = lock(&self.state);
+        if state.next == from {
+            state.drop_watchers(from);
+        }
+    }
+}
+
+/// A hub whose watchers cannot change.
+pub(super) struct Locked<'a> {
+    hub: &'a Hub,
+    state: MutexGuard<'a, State>,
+}
+
+impl Locked<'_> {
+    /// Returns the first revision that has not been distributed; `None` if the hub is not running.
+    pub(super) fn next(&self) -> Option<i64> {
+        self.state.runs.then_some(self.state.next)
+    }
+
+    /// Returns the number of a key's watchers, and whether one of them needs previous versions.
+    pub(super) fn watchers_of(&mut self, key: &[u8]) -> (usize, bool) {
+        let (mut count, mut prev_kv) = (0, false);
+        self.state.interests.of_key(key, |follower| {
+            count += 1;
+            prev_kv |= follower.interest.prev_kv;
+        });
+        (count, prev_kv)
+    }
+
+    /// Queues the events of `page`, which begins at [`Self::next`], for the watchers that they match.
+    pub(super) fn distribute(&mut self, with_prev: bool, page: &Page) {
+        assert!(page.rest.is_none(), "a delivery holds complete revisions");
+        let (from, state) = (self.state.next, &mut *self.state);
         if page.compact_revision > from && from <= page.revision {
             // Compaction may have removed events, so unsubscribe all watchers. Each watch stream determines
             // which of its watchers are affected.
@@ -316,7 +356,7 @@ impl Hub {
             });
         }
         if !shares.is_empty() {
-            self.is_fanning_out.store(shares.len() > FAN_OUT_WATCHERS, Ordering::Relaxed);
+            self.hub.is_fanning_out.store(shares.len() > FAN_OUT_WATCHERS, Ordering::Relaxed);
         }
         for mut share in shares.into_values() {
             // A watcher with `prev_kv` may have subscribed while these events were being read without previous
@@ -336,12 +376,6 @@ impl Hub {
             }
             waits
         });
-    }
-
-    /// Unsubscribes all watchers from new events. They read the history themselves, from the revision `from`
-    /// on.
-    pub(super) fn drop_all_watchers(&self, from: i64) {
-        lock(&self.state).drop_watchers(from);
     }
 }
 
@@ -396,6 +430,20 @@ impl Mailbox {
 }
 
 impl State {
+    /// Returns the first revision that a new watcher can get from the hub.
+    fn next_or(&self, current: i64) -> i64 {
+        if self.runs { self.next } else { current + 1 }
+    }
+
+    fn insert(&mut self, follower: &Arc<SyncedWatcher>, current: i64) -> Followed {
+        let interest = &follower.interest;
+        self.interests.insert(&interest.key, &interest.range_end, Arc::clone(follower));
+        self.followers += 1;
+        self.with_prev += usize::from(interest.prev_kv);
+        self.next = self.next_or(current);
+        if mem::replace(&mut self.runs, true) { Followed::Yes } else { Followed::First }
+    }
+
     fn remove(&mut self, follower: &Arc<SyncedWatcher>) {
         let interest = &follower.interest;
         if self.interests.remove(&interest.key, &interest.range_end, |other| Arc::ptr_eq(other, follower)) {
@@ -421,7 +469,7 @@ mod tests {
     use crate::limits::responses::ResponsePools;
 
     fn mailbox() -> Arc<Mailbox> {
-        Arc::new(Mailbox::new(ResponsePools::new(MAILBOX_BYTES_MAX as u64).stream()))
+        Arc::new(Mailbox::new(ResponsePools::new(16 * MAILBOX_BYTES_MAX as u64).stream()))
     }
 
     fn follower(mailbox: &Arc<Mailbox>, serial: u64, key: &'static str, from: i64) -> Arc<SyncedWatcher> {
@@ -467,6 +515,18 @@ mod tests {
         assert_eq!(told(&mailbox.take()), [(0, vec![6]), (1, vec![8])]);
         assert_eq!(hub.settled(&mailbox, 0), Some(8));
         assert_eq!(hub.follow(&follower(&mailbox, 2, "a", 8), 7), Followed::Behind, "8 was handed out");
+    }
+
+    #[test]
+    fn a_page_that_the_apply_step_has_overtaken_is_ignored() {
+        let (hub, mailbox) = (Hub::default(), mailbox());
+        hub.follow(&follower(&mailbox, 0, "a", 1), 0);
+        hub.try_lock().unwrap().distribute(false, &page(vec![put("a", 1, 1)], 2));
+        hub.distribute(1, false, &page(vec![put("a", 1, 1), put("a", 2, 1)], 3));
+        hub.drop_all_watchers(1);
+        let held = mailbox.take();
+        assert_eq!((told(&held), held.lagging), (vec![(0, vec![1])], vec![]));
+        assert_eq!(hub.wanted(&AtomicI64::default()), Some((2, false)));
     }
 
     #[test]

@@ -5,11 +5,12 @@
 //! | stored records | `records`, `keys`, `slot`, `author`; `control` (alarms, users, roles) |
 //! | applying commands | `apply`, `edit`, `txn`, `writer` (with large deletions), `overlay`, `once` (idempotent writes) |
 //! | reads | `state` (the handle, and per-keyspace limits), `read_snapshot`, `view`, `range`, `list`, `parts`, `counts` |
-//! | watches | `hub`, `interest`, `events`, `next_change` |
+//! | watches | `hub`, `interest`, `applied_events`, `events`, `next_change`, `key_changes` |
 //! | snapshots and restores | `frames`, `snapshot_records`, `restore`, `replay`, `rewind`; `compat` (the loaders of earlier releases) |
 //! | compaction | `compaction` |
 //! | comparing replicas | `hash`, `compare`, `mark` |
 
+mod applied_events;
 pub(crate) mod apply;
 pub(crate) mod author;
 pub(crate) mod compaction;
@@ -23,6 +24,7 @@ pub(crate) mod frames;
 pub(crate) mod hash;
 pub(crate) mod hub;
 pub(crate) mod interest;
+pub(crate) mod key_changes;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod lost_versions;

@@ -18,7 +18,7 @@ pub(crate) struct Overlay {
     /// however often the batch writes the key.
     pub(crate) keys: BTreeMap<Bytes, Option<Current>>,
     /// The new versions, in revision order.
-    records: Vec<(Revision, Bytes)>,
+    pub(crate) records: Vec<(Revision, Bytes)>,
     /// For each changed pair of lease and key, whether the key is attached now.
     pub(crate) attachments: BTreeMap<(i64, Bytes), bool>,
 }

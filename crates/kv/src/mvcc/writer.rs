@@ -68,6 +68,8 @@ pub(crate) struct Writer {
     is_stepping: bool,
     /// The work that the keyspace's account has not been billed for yet.
     pub(crate) unbilled: Applied,
+    /// The committed versions that the watchers have not been told of yet.
+    pub(crate) unannounced: Vec<(Revision, Bytes)>,
 }
 
 /// The changes of a keyspace that have been applied, but not committed to the database yet.
@@ -168,6 +170,7 @@ impl Writer {
             view,
             is_stepping: false,
             unbilled: Applied::default(),
+            unannounced: Vec::new(),
         };
         writer.lease_count = writer.leases()?.len() as u64;
         Ok(writer)
@@ -574,6 +577,10 @@ impl Writer {
             self.view.pin(None);
         }
         self.once.committed();
-        self.pending = None;
+        match self.pending.take() {
+            Some(pending) if self.unannounced.is_empty() => self.unannounced = pending.overlay.records,
+            Some(pending) => self.unannounced.extend(pending.overlay.records),
+            None => {}
+        }
     }
 }

@@ -15,10 +15,11 @@ use tonic::{Request, Response, Status};
 
 use super::resumable::Resumable;
 use super::session::Session;
-use super::wait_queue::{check_name, if_made_at, nearest, permit_queue, reads_queue};
-use super::{EtcdServices, blocking, streams};
+use super::wait_queue::{bounds, check_name, if_made_at, nearest, permit_queue, reads_queue};
+use super::{EtcdServices, read_events, streams};
 use crate::consensus::Consensus;
 use crate::mvcc::hub::Interest;
+use crate::mvcc::key_changes::KeyChanges;
 use crate::mvcc::records::Revision;
 
 /// The size limit of one read of past events, when an `Observe` stream looks for its election leader's next
@@ -55,13 +56,15 @@ impl<C: Consensus> Observer<C> {
 
     /// Waits for the next value that the election's current or next leader publishes.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
-        let mut revisions = self.keyspace.subscribe();
         loop {
+            let leader = self.following.as_ref().map(|(leader, _)| (leader.key.clone(), bytes::Bytes::new()));
+            let changes =
+                KeyChanges::of(&self.keyspace.keyspace, [leader.unwrap_or_else(|| bounds(&self.name))]);
             // Record the keyspace's revision before reading the election's leader. Changes after it are read
             // from the history.
-            let seen = *revisions.borrow_and_update();
+            let seen = self.keyspace.revision().max(changes.since - 1);
             if let Some((leader, from)) = self.following.take() {
-                if let Some(kv) = self.follow(leader, from).await? {
+                if let Some(kv) = self.follow(leader, from, seen).await? {
                     return Ok(self.answer(kv));
                 }
                 if self.following.is_none() {
@@ -73,19 +76,23 @@ impl<C: Consensus> Observer<C> {
                 self.following = Some((without_value(&kv), kv.mod_revision.max(seen) + 1));
                 return Ok(self.answer(kv));
             }
-            self.keyspace.next_revision(&mut revisions).await?;
+            let changed = self.keyspace.next_change(changes).await?;
+            // The revisions in between may have been compacted.
+            if let Some((_, from)) = &mut self.following {
+                *from = changed.max(*from);
+            }
         }
     }
 
-    /// Scans the events from the revision `from` on, and returns the next value that the election's `leader`
+    /// Scans the events from the revision `from` to at least `last`, and returns the next value that the election's `leader`
     /// has published, if any. Leaves `self.following` as `None` if that leader is gone.
-    async fn follow(&mut self, leader: KeyValue, from: i64) -> Result<Option<KeyValue>, Status> {
+    async fn follow(&mut self, leader: KeyValue, from: i64, last: i64) -> Result<Option<KeyValue>, Status> {
         let (key, range_end) = (leader.key.clone(), bytes::Bytes::new());
         let interest = Interest { key, range_end, puts: true, deletions: true, prev_kv: false };
         let mut from = Revision { main: from, sub: 0 };
-        while from.main <= self.keyspace.revision() {
+        while from.main <= last {
             let interests = [interest.clone()];
-            let page = blocking(&self.keyspace.keyspace, move |keyspace| {
+            let page = read_events(&self.keyspace.keyspace, move |keyspace| {
                 Ok(keyspace.events_for(&interests, from, PAGE_BYTES)?)
             })
             .await?;

@@ -449,14 +449,31 @@ async fn blocking<T: Send + 'static>(
     keyspace: &Arc<Keyspace>,
     work: impl FnOnce(&Arc<Keyspace>) -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Status> {
+    read_with(keyspace, Keyspace::run_long_read, work).await
+}
+
+/// Like [`blocking`], for watch events. They never wait for the keyspace's scans.
+async fn read_events<T: Send + 'static>(
+    keyspace: &Arc<Keyspace>,
+    work: impl FnOnce(&Arc<Keyspace>) -> Result<T, Fault> + Send + 'static,
+) -> Result<T, Status> {
+    read_with(keyspace, Keyspace::run_event_read, work).await
+}
+
+async fn read_with<T: Send + 'static>(
+    keyspace: &Arc<Keyspace>,
+    run: fn(&Keyspace, Box<dyn FnOnce() + Send>),
+    work: impl FnOnce(&Arc<Keyspace>) -> Result<T, Fault> + Send + 'static,
+) -> Result<T, Status> {
     let (sender, receiver) = oneshot::channel();
     let reader = Arc::clone(keyspace);
-    keyspace.run_long_read(move || {
+    let read = move || {
         // Skip the read if the client disconnected while it waited for a thread.
         if !sender.is_closed() {
             let _ = sender.send(work(&reader));
         }
-    });
+    };
+    run(keyspace, Box::new(read));
     let done = receiver.await.map_err(|_| outcome::internal("pontoon: the read was aborted"))?;
     done.map_err(|fault| fault.status())
 }

@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use http::{Extensions, HeaderMap};
 use pontoon_platform::task::in_order;
-use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
@@ -21,6 +20,7 @@ use crate::error::{EtcdError, outcome};
 use crate::keyspace::{self, FoundKeyspace, HiddenKeyspace};
 use crate::mvcc::author::{self, ClientIdentity};
 use crate::mvcc::control::Control;
+use crate::mvcc::key_changes::KeyChanges;
 use crate::mvcc::state::Keyspace;
 use crate::ownership::Ownership;
 
@@ -176,13 +176,12 @@ impl Session {
         self.control().auth.permit_user(&self.caller).map_err(EtcdError::status)
     }
 
-    /// Waits until `revisions` has a new value. Fails if the keyspace is fenced or the replica is closed first,
-    /// because no revision follows then.
-    pub(super) async fn next_revision(&self, revisions: &mut watch::Receiver<i64>) -> Result<(), Status> {
+    /// Waits for [`KeyChanges::wait`]. Fails if the keyspace is fenced or the replica is closed first, because no change follows then.
+    pub(super) async fn next_change(&self, changes: KeyChanges) -> Result<i64, Status> {
         let mut fenced = self.keyspace.fenced.subscribe();
         tokio::select! {
             biased;
-            changed = in_order(revisions.changed()) => changed.map_err(|_| Status::unavailable("etcdserver: server stopped")),
+            revision = changes.wait() => Ok(revision),
             () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => Err(EtcdError::Fenced.status()),
             () = self.keyspace.ended() => Err(outcome::replica_ended()),
         }

@@ -6,8 +6,6 @@
 //! A cancelled call deletes its key. An earlier attempt of a [resumed](Resumable) call may do that at any later time, even while the
 //! client holds the lock. So the resumed call writes the key again, and an attempt deletes only the version that it has written.
 
-use std::time::Duration;
-
 use bytes::{Bytes, BytesMut};
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -31,13 +29,11 @@ use crate::command::Command;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::error::outcome;
+use crate::mvcc::key_changes::KeyChanges;
 use crate::mvcc::state::Keyspace;
 
 /// The TTL of the lease that is granted to a caller without one. etcd's default.
 const LEASE_TTL_SECONDS: i64 = 60;
-
-/// The shortest interval between two checks of a lock's or election's queue by one waiter.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 /// An entry in the wait queue of a lock or an election.
 #[derive(Clone, Debug)]
@@ -52,7 +48,7 @@ pub(super) struct QueueEntry {
 }
 
 /// The start and the exclusive end of a queue's keys.
-fn bounds(name: &[u8]) -> (Bytes, Bytes) {
+pub(super) fn bounds(name: &[u8]) -> (Bytes, Bytes) {
     let mut start = BytesMut::with_capacity(name.len() + 1);
     start.extend_from_slice(name);
     start.extend_from_slice(b"/");
@@ -236,12 +232,12 @@ impl<C: Consensus> EtcdServices<C> {
         name: &[u8],
         place: &QueueEntry,
     ) -> Result<bool, Status> {
-        let mut revisions = keyspace.subscribe();
         // Read only keys. Otherwise each waiter would keep the value of the preceding queue entry in memory.
         let previous = RangeRequest { keys_only: true, ..nearest(name, Some(place.since)) };
         while let Some(ahead) = self.first(keyspace, previous.clone()).await? {
             loop {
-                revisions.borrow_and_update();
+                let keys = [&ahead.key, &place.key].map(|key| (key.clone(), Bytes::new()));
+                let changes = KeyChanges::of(&keyspace.keyspace, keys);
                 let now = self.get(keyspace, &ahead.key)?;
                 if now.is_none_or(|kv| kv.create_revision != ahead.create_revision) {
                     break;
@@ -249,8 +245,7 @@ impl<C: Consensus> EtcdServices<C> {
                 if self.get(keyspace, &place.key)?.is_none_or(|kv| kv.create_revision != place.since) {
                     return Ok(false);
                 }
-                keyspace.next_revision(&mut revisions).await?;
-                tokio::time::sleep(POLL_INTERVAL_MIN).await;
+                keyspace.next_change(changes).await?;
             }
         }
         self.read_barrier(keyspace).await?;

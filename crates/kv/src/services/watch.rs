@@ -38,7 +38,7 @@ use super::open_call::OpenCall;
 use super::resumable::{KeptKeys, POSITION_REPORT_ID, Resumable};
 use super::session::needs_leader;
 use super::streams::{self, Part};
-use super::{EtcdServices, blocking};
+use super::{EtcdServices, read_events};
 use crate::auth::Access;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
@@ -58,6 +58,9 @@ use pontoon_proto::FailureCause;
 /// least one event, however large. The limit is small because each stream may hold one page outside any
 /// memory budget.
 const PAGE_BYTES: usize = 64 << 10;
+/// While a stream catches up, each page may be twice as large as the one before, up to this size, if the stream's budget has the
+/// memory. A client that reads promptly then outruns the writers.
+const PAGE_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum number of batches that a watch stream queues for its connection. A batch is one response, or the new events of one
 /// turn of the hub.
@@ -125,6 +128,8 @@ struct Stream<C> {
     mailbox: Arc<Mailbox>,
     /// A single permit, held while a page of history for lagging watchers is in flight to the client.
     page_permit: Arc<Semaphore>,
+    /// The memory of the last such page.
+    page_bytes: usize,
     /// Boxed, because most streams have one watcher, and a node of the map has room for eleven.
     watchers: BTreeMap<i64, Box<Watcher>>,
     /// Maps a watcher's serial number, which its queued events carry, to its watch id. Clients may reuse ids,
@@ -466,12 +471,13 @@ impl<C: Consensus> Stream<C> {
         self.answer_progress().await
     }
 
-    /// Reads a page of history for the watchers `ids`, and waits for memory if it is large.
+    /// Reads a page of history for the watchers `ids`, and waits for memory if it is large and exceeds `reserved_bytes`.
     async fn read_page(
         &self,
         ids: &[i64],
         from: Revision,
         bytes_max: usize,
+        reserved_bytes: usize,
     ) -> Result<(Page, PageCharge), StreamClosed> {
         if let ([id], 0) = (ids, from.sub)
             && let Some(watcher) = self.watchers.get(id)
@@ -488,9 +494,11 @@ impl<C: Consensus> Stream<C> {
             let interests: Vec<_> = watchers.map(|w| w.follower.interest.clone()).collect();
             let read = move |keyspace: &Arc<Keyspace>| {
                 let page = keyspace.events_for(&interests, from, bytes_max)?;
-                Ok(meter.cover_page(page.events_memory()).map(|()| (page, meter)))
+                Ok(meter
+                    .cover_page(page.events_memory().saturating_sub(reserved_bytes))
+                    .map(|()| (page, meter)))
             };
-            let wanted = match blocking(&self.keyspace, read).await {
+            let wanted = match read_events(&self.keyspace, read).await {
                 Ok(Ok((page, meter))) => return Ok((page, PageCharge::new(meter, &self.abort))),
                 Ok(Err(wanted)) => wanted,
                 Err(status) => return self.end(status).await,
@@ -509,12 +517,18 @@ impl<C: Consensus> Stream<C> {
         let ids: Vec<i64> = self.lagging.iter().copied().collect();
         let from = ids.iter().filter_map(|id| self.watchers.get(id)).map(|w| w.next).min();
         let Some(main) = from else { return Ok(()) };
-        let (page, charge) = self.read_page(&ids, Revision { main, sub: 0 }, PAGE_BYTES).await?;
+        let wanted = (2 * self.page_bytes + PAGE_BYTES).min(PAGE_BYTES_MAX);
+        let reserved = (self.page_bytes > 0).then(|| self.mailbox.memory.take(wanted)).flatten();
+        let reserved_bytes = if reserved.is_some() { wanted } else { 0 };
+        let (page, charge) = self
+            .read_page(&ids, Revision { main, sub: 0 }, reserved_bytes.max(PAGE_BYTES), reserved_bytes)
+            .await?;
+        self.page_bytes = if page.next > page.revision { 0 } else { page.events_memory() };
         self.check_rights(page.revision).await?;
         self.cancel_compacted(&page).await?;
         if page.rest.is_some() {
             let revision = page.next;
-            drop((page, charge));
+            drop((page, charge, reserved));
             return self.send_large_revision(revision).await;
         }
         let charge = Arc::new(charge);
@@ -530,7 +544,7 @@ impl<C: Consensus> Stream<C> {
             if !events.is_empty() {
                 watcher.busy = true;
                 let fragment = watcher.fragment;
-                let charge = ResponseCharge::new((turn, Arc::clone(&charge)));
+                let charge = ResponseCharge::new((turn, Arc::clone(&charge), reserved.clone()));
                 self.send_events(id, fragment, page.next - 1, events, &charge).await?;
             }
         }
@@ -685,6 +699,7 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             responses,
             mailbox,
             page_permit: Arc::new(Semaphore::new(1)),
+            page_bytes: 0,
             watchers: BTreeMap::new(),
             serials: HashMap::new(),
             next_serial: 0,

@@ -18,6 +18,7 @@ use crate::accounts::Account;
 use crate::check::Limits;
 use crate::error::outcome;
 use crate::limits::demand::{Demand, DemandTracker};
+use crate::limits::low_priority::LowPriority;
 use crate::limits::token_bucket::{TokenBucket, lock};
 use pontoon_proto::FailureCause;
 
@@ -218,9 +219,8 @@ impl Limited {
 /// The limits and usage of one keyspace or log on this store.
 #[derive(Debug, Default)]
 pub struct LimitState {
-    /// Whether the keyspace's long reads run on the low-priority thread. Fair queueing sets this for a
-    /// keyspace whose scans compete with other keyspaces.
-    is_low_priority: AtomicBool,
+    /// Runs the long reads of a keyspace whose scans compete with other keyspaces.
+    low_priority: LowPriority,
     records_authors: AtomicBool,
     is_limited: AtomicBool,
     limited: RwLock<Option<Arc<Limited>>>,
@@ -314,11 +314,9 @@ pub trait Tenant: std::fmt::Debug + Send + Sync {
         }
     }
 
-    /// Selects whether the tenant's long reads run on the low-priority thread.
-    fn set_low_priority(&self, is_low: bool) {
-        if self.allowance().is_low_priority.load(Ordering::Relaxed) != is_low {
-            self.allowance().is_low_priority.store(is_low, Ordering::Relaxed);
-        }
+    /// Runs the tenant's long reads at a low priority for the next `period`.
+    fn lower_priority(&self, period: Duration) {
+        self.allowance().low_priority.apply_until(Instant::now() + period);
     }
 
     /// The load that the tenant's clients put on this store. Rates are measured only while the tenant has limits.
@@ -364,19 +362,20 @@ impl Keyspace {
         self.note_delay();
     }
 
-    pub(crate) fn reads_at_low_priority(&self) -> bool {
-        self.allowance.is_low_priority.load(Ordering::Relaxed)
-    }
-
     /// Runs a read that may take long on a thread where it stalls no other request.
     pub(crate) fn run_long_read(&self, read: impl FnOnce() + Send + 'static) {
-        let account = Arc::clone(&self.account);
-        let read = move || account.timed(read);
-        if self.reads_at_low_priority() {
-            self.tables.low_priority.run(read);
+        let (account, low_priority) = (Arc::clone(&self.account), &self.allowance.low_priority);
+        if low_priority.applies(Instant::now()) {
+            low_priority.run(move || account.timed(read));
         } else {
-            spawn_blocking(read);
+            self.run_event_read(read);
         }
+    }
+
+    /// Like [`run_long_read`](Self::run_long_read), but never at a low priority.
+    pub(crate) fn run_event_read(&self, read: impl FnOnce() + Send + 'static) {
+        let account = Arc::clone(&self.account);
+        spawn_blocking(move || account.timed(read));
     }
 
     /// The store's limits, with the keyspace's own quota if it has one.

@@ -42,7 +42,7 @@ impl<C: Consensus> Stream<C> {
         let mut extents: BTreeMap<i64, (Revision, usize)> = BTreeMap::new();
         let mut next = (!ids.is_empty()).then_some(Revision { main: revision, sub: 0 });
         while let Some(from) = next {
-            let (page, _charge) = self.read_page(&ids, from, PART_BYTES).await?;
+            let (page, _charge) = self.read_page(&ids, from, PART_BYTES, 0).await?;
             if page.compact_revision > revision {
                 // The next read cancels these watchers.
                 return Ok(());
@@ -81,7 +81,7 @@ impl<C: Consensus> Stream<C> {
         while left > 0 {
             let Some(from) = next else { break };
             let turn = Arc::clone(&self.page_permit).acquire_owned().await;
-            let (page, charge) = self.read_page(&[id], from, PART_BYTES).await?;
+            let (page, charge) = self.read_page(&[id], from, PART_BYTES, 0).await?;
             let mut message = self.response_for(id, &page, revision);
             let rest = left.checked_sub(message.encoded_len()).filter(|_| page.compact_revision <= revision);
             let Some(rest) = rest else { break };

@@ -77,8 +77,7 @@ async fn leases(cluster: &Cluster, cli: &Cli, name: &str) -> BTreeSet<i64> {
 
 /// Applies one random, idempotent operation to the cluster and the model.
 async fn step(cluster: &Cluster, cli: &Cli, name: &str, model: &mut Model, random: &mut Random) {
-    let (channel, key, id) =
-        (cluster.channel(0).await, format!("k{}", random.below(8)), 1 + random.below(3));
+    let (channel, key, id) = (cluster.channel(0).await, format!("k{}", random.below(8)), 1 + random.below(3));
     let lessor = || LeaseClient::new(channel.clone());
     match random.below(10) {
         0 => {
@@ -228,8 +227,8 @@ async fn random_histories_restore_whatever_the_bucket_does() {
         match random.below(3) {
             0 => until_done(&cli, &["keyspace", "set", name, &watches]).await,
             1 => {
-                until_done(&cli, &["keyspace", "set", name, ["--closed", "--closed=false"][random.below(2)]]);
-                    .await
+                until_done(&cli, &["keyspace", "set", name, ["--closed", "--closed=false"][random.below(2)]])
+                    .await;
             }
             _ => {}
         }
