@@ -160,8 +160,11 @@ impl Archivist {
             let attached = async {
                 let early = self.read_fence_early(work).await;
                 // The local registry may lack the latest key. Without a quorum, the store can only continue a history.
-                let is_current = self.store.node.read_barrier(META_GROUP).await.is_ok();
+                let is_current = pontoon_cluster::catch_up(&self.store.node).await;
                 let registry = self.store.registry();
+                if !is_current {
+                    self.check_newest_key(&registry).await?;
+                }
                 let (own, may_begin) =
                     (self.store.node.identity().lineage, is_current && self.store.node.leads(META_GROUP));
                 let root = self.admit(&registry).await?;

@@ -89,6 +89,16 @@ impl Archivist {
         self.store.registry.borrow().version() >= ClusterVersion::V0_5 && bucket.key_id().is_some()
     }
 
+    /// Fails if the newest history has a key that this store lacks. An outdated `registry` may not know that key yet.
+    pub(super) async fn check_newest_key(&self, registry: &Registry) -> Result<(), NotAdmitted> {
+        let own = self.store.node.identity().lineage;
+        let newest = history::newest_key(&self.bucket, self.store.header.cluster, registry, own).await?;
+        let is_missing = |key: &String| {
+            self.bucket.encrypting_with(key).is_none() && self.keys.abandoned.as_ref() != Some(key)
+        };
+        newest.filter(is_missing).map_or(Ok(()), |key| Err(Refusal::Missing(key).into()))
+    }
+
     /// Returns the client with which this store may upload, after it has recorded that client's key.
     pub(super) async fn admit(&self, registry: &Registry) -> Result<Bucket, NotAdmitted> {
         let keys = match registry.backup_keys() {
