@@ -84,7 +84,8 @@ pub struct Limits {
     /// A snapshot stream is aborted after this time without progress. A receiver also keeps a partially
     /// received snapshot for this long, so that the sender can resume the transfer. Default 20 s.
     pub snapshot_stall: Duration,
-    /// A snapshot stream is aborted after this total time. Default 30 min.
+    /// The longest time for one segment of a snapshot, of 4 MiB. The last one includes the receiver's sync. A snapshot as a whole has no
+    /// time limit. Default 30 min.
     pub snapshot_duration_max: Duration,
 }
 

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http_body::{Body as _, Frame};
+use pontoon_proto::framing::PREFIX_BYTES;
 use pontoon_proto::peer::v1 as pb;
 use tokio_stream::Stream as _;
 use tonic::Status;
@@ -17,9 +18,6 @@ use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 use crate::outbound::frame_builder::FrameStream;
-
-/// The gRPC prefix: a compression flag, always 0 here, and a four-byte length.
-const PREFIX_BYTES: usize = 5;
 
 /// The HTTP/2 request body of an outbound stream. It adds the gRPC prefix to each frame.
 pub(crate) struct FrameBody(pub(crate) FrameStream);

@@ -423,7 +423,6 @@ impl Transport {
 
     /// Limits each large outgoing snapshot, and all [small](SnapshotReader::size_hint) ones together, to
     /// `bytes_per_second`, including those in flight. 0, the default, means no limit.
-    /// A transfer must still end within [`Limits::snapshot_duration_max`](crate::Limits::snapshot_duration_max).
     pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
         self.shared.snapshot_rate.store(bytes_per_second, Ordering::Relaxed);
     }

@@ -214,8 +214,8 @@ fn state_directory() -> Option<&'static str> {
     FIRST.as_deref()
 }
 
-/// Parses `--snapshot-rate`. The rate has a minimum because a snapshot transfer times out after 30 minutes; at
-/// 8 MiB/s, that is enough for 14 GiB.
+/// Parses `--snapshot-rate`. The rate has a minimum because a group lacks a replica until its transfer ends, and the leader
+/// keeps the log for that long.
 fn snapshot_rate(text: &str) -> Result<u64, String> {
     match units::size(text.strip_suffix("/s").unwrap_or(text))? {
         1..0x80_0000 => Err("it must be 8MiB or more, or 0 for no limit".into()),

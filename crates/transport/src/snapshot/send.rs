@@ -59,7 +59,7 @@ enum SendError {
     ChunkSize(usize),
     #[error("the receiver accepted no data for {0:?}")]
     Stalled(Duration),
-    #[error("not done within {0:?}")]
+    #[error("a segment was not done within {0:?}")]
     TooLong(Duration),
     #[error("the stream failed: {}", .0.message())]
     Stream(#[from] Status),
@@ -101,13 +101,10 @@ async fn send(
     let peer = shared.peer(to).ok_or(SendError::UnknownStore)?;
     let is_small = reader.size_hint().is_some_and(|bytes| bytes <= SEGMENT_BYTES);
     let permits = permits(shared, &peer, is_small).ok_or(SendError::Busy)?;
-    let limit = shared.config.limits.snapshot_duration_max;
     let result = tokio::select! {
         biased;
         () = peer.stop.cancelled() => Err(SendError::Stopped),
-        result = timeout(limit, stream(shared, &peer, group, message, reader, is_small)) => {
-            result.unwrap_or(Err(SendError::TooLong(limit)))
-        }
+        result = stream(shared, &peer, group, message, reader, is_small) => result,
     };
     drop(permits);
     result
@@ -146,9 +143,10 @@ async fn stream(
     let pacer = if is_small { Arc::clone(&shared.small_snapshot_pacer) } else { Arc::new(Pacer::new()) };
     let mut sending =
         Sending { outgoing: Outgoing::default(), source: Source::Idle(reader), pacer, is_small };
-    let (mut connection, mut tries) = (None, 0);
+    let (mut connection, mut tries, limit) = (None, 0, shared.config.limits.snapshot_duration_max);
     loop {
-        match segment(shared, peer, &header, &mut sending, &mut connection).await {
+        let sent = timeout(limit, segment(shared, peer, &header, &mut sending, &mut connection)).await;
+        match sent.unwrap_or(Err(SendError::TooLong(limit))) {
             Ok(Progress::Done) => return Ok(()),
             Ok(Progress::More) => tries = 0,
             Err(error) => {
