@@ -534,6 +534,7 @@ mod tests {
             "healthy": false,
             "cluster_healthy": false,
             "troubled_keyspaces": [],
+            "cluster_version": "", "tenants": [], "unavailable": 0, "under_replicated": 0,
             "evidence": {"answered": [], "unanswered": [], "served_ms_ago": null, "checked": [], "gaps": []},
             "problems": [{
                 "name": "store-down", "severity": "risk", "what": "n2 does not answer", "evidence": ["refused"],

@@ -85,7 +85,7 @@ impl Item {
             Self::Connect => 400_000,
             Self::Command => 28_000,
             Self::ReplicatedByte => 15,
-            Self::ChangedKey => 1040,
+            Self::ChangedKey => 1050,
             Self::WatchEvent => 2000,
         }
     }

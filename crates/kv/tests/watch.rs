@@ -277,8 +277,9 @@ fn a_compaction_right_after_writes_does_not_cancel_a_watcher_that_keeps_up() {
         let mut kv = kv(&server).await;
         let mut w = Watching::start(&server).await;
         w.create(one("a")).await;
-        for _ in 0..128 {
-            w.create(one("unwritten")).await;
+        let mut others = Watching::start(&server).await;
+        for _ in 0..200 {
+            others.create(one("a")).await;
         }
         kv.put(put("a", "first")).await.unwrap();
         w.next().await;

@@ -14,6 +14,8 @@ use crate::paint::{Paint, Tone};
 
 /// The maximum number of stores listed. Healthy stores are omitted first.
 pub(crate) const STORES_MAX: usize = 8;
+/// This many stores that are not up are listed even if the page then exceeds the screen.
+const NOT_UP_ROWS_MIN: usize = 4;
 /// The number of lines that the overview should fit in: the height of a small terminal.
 const ROWS: usize = 24;
 /// The most lines of evidence shown for the first problem.
@@ -112,11 +114,16 @@ pub(crate) fn verdict(verdict: &Verdict, is_unverified: bool, paint: Paint) -> S
     if !others.is_empty() {
         out.push('\n');
     }
-    for problem in others.iter().take(OTHERS_MAX) {
+    // Many problems of the first one's kind would displace the table of stores, which says the same in less space.
+    let is_alike =
+        |problem: &&Problem| problem.severity != Severity::Note && problem.name == problems[0].name;
+    let are_many = others.iter().filter(is_alike).count() > 1;
+    let shown: Vec<_> = others.iter().filter(|it| !(are_many && is_alike(it))).take(OTHERS_MAX).collect();
+    for problem in &shown {
         let lead = if problem.severity == Severity::Note { "note: " } else { "also: " };
         let _ = write!(out, "\n{}", paint.wrapped(lead, &problem.what, 6));
     }
-    if let Some(more) = others.len().checked_sub(OTHERS_MAX).filter(|more| *more > 0) {
+    if let Some(more) = others.len().checked_sub(shown.len()).filter(|more| *more > 0) {
         let _ = write!(out, "\nand {more} more: pontoon status --problems");
     }
     out
@@ -200,9 +207,10 @@ pub(crate) fn micros(us: u64) -> String {
 pub(crate) fn stores(health: &HealthResponse, most: usize) -> String {
     let reports: BTreeMap<_, _> = health.reports.iter().map(|report| (report.store, report)).collect();
     let mut shown: Vec<_> = health.stores.iter().collect();
-    // If not all stores fit, unhealthy ones come first, and healthy ones give way to all of them.
+    // If not all stores fit, unhealthy ones come first.
     let all = shown.len();
-    let most = most.max(shown.iter().filter(|it| !is_up(it, reports.get(&it.store).copied())).count());
+    let not_up = shown.iter().filter(|it| !is_up(it, reports.get(&it.store).copied())).count();
+    let most = most.max(not_up.min(NOT_UP_ROWS_MIN));
     if all > most {
         shown.sort_by_key(|store| is_up(store, reports.get(&store.store).copied()));
         shown.truncate(most);
@@ -232,7 +240,8 @@ pub(crate) fn stores(health: &HealthResponse, most: usize) -> String {
     let header = ["store", "state", "leads>", "free>", "writes/s>", "p99>", "reads/s>", "p99>", "sync p99>"];
     let mut out = table(&header, rows);
     if all > most {
-        let _ = write!(out, "\n... and {} more: pontoon store list", all - most);
+        let bad = if not_up > most { format!(", {} of them not up", not_up - most) } else { String::new() };
+        let _ = write!(out, "\n... and {} more{bad}: pontoon store list", all - most);
     }
     out
 }
@@ -382,6 +391,8 @@ mod tests {
             assert!(page.lines().count() <= 23, "with the prompt that is too much:\n{page}");
             assert!(page.lines().all(|line| line.chars().count() <= 80), "too wide:\n{page}");
             assert_eq!(page.starts_with("healthy\n"), dead == 0, "{page}");
+            assert!(page.matches(" DOWN ").count() as u64 >= dead.min(4), "{page}");
+            assert_eq!(page.contains("of them not up"), dead == 20, "{page}");
         }
     }
 

@@ -67,6 +67,9 @@ impl Paint {
     pub(crate) fn wrapped(self, lead: &str, text: &str, indent: usize) -> String {
         let (text, indent) = (screen::sanitize(text), " ".repeat(indent));
         let words: Vec<_> = text.split(' ').filter(|word| !word.is_empty()).collect();
+        if words.is_empty() {
+            return lead.trim_end().to_owned();
+        }
         // A flag or an address stays in one piece, so that the user can copy it.
         let options =
             Options::new(self.columns).break_words(false).word_splitter(WordSplitter::NoHyphenation);

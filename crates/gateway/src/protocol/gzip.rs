@@ -7,18 +7,18 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use http_body::Frame;
+use pontoon_proto::framing::PREFIX_BYTES;
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::admission::SMALL_BYTES;
 use crate::admission::receiving::{Received, too_long};
 
-/// The gRPC message prefix: a compression flag and a length.
-const PREFIX_BYTES: usize = 5;
-
 /// Returns the content of `member` with its gRPC prefix. It allocates only the declared size, and only if that is within the limit.
 fn inflate(member: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     let invalid = || Status::invalid_argument("pontoon: a compressed message is not one valid gzip member");
+    let mut decoder = GzDecoder::new(member);
+    decoder.header().ok_or_else(invalid)?;
     // A member ends with the size of its content.
     let declared = u32::from_le_bytes(*member.last_chunk().ok_or_else(invalid)?);
     let size = declared as usize;
@@ -27,7 +27,6 @@ fn inflate(member: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     }
     let mut message = vec![0; PREFIX_BYTES + size];
     message[1..PREFIX_BYTES].copy_from_slice(&declared.to_be_bytes());
-    let mut decoder = GzDecoder::new(member);
     decoder.read_exact(&mut message[PREFIX_BYTES..]).map_err(|_| invalid())?;
     // The read at the end of the content verifies the checksum.
     if !matches!(decoder.read(&mut [0]), Ok(0)) || !decoder.into_inner().is_empty() {

@@ -111,13 +111,13 @@ mod tests {
             let keyspace = machine.keyspace();
             let (from, all, other) =
                 (keyspace.revision() + 1, watch(&keyspace, "a", "z"), watch(&keyspace, "z", ""));
-            apply(&mut machine, [put("a", "1"), put("b", noise(1, 300_000)), put("a", "2")]);
-            apply(&mut machine, (2..6).map(|seed| put("b", noise(seed, 300_000))));
-            apply(&mut machine, [put("b", "small"), put("c", noise(6, 100_000))]);
-            apply(&mut machine, [Command::DeleteRange(delete_from(b"a")), put("d", noise(7, 100_000))]);
+            apply(&mut machine, [put("a", "1"), put("b", noise(1, 100_000)), put("a", "2")]);
+            apply(&mut machine, (2..14).map(|seed| put("b", noise(seed, 100_000))));
+            apply(&mut machine, [put("b", "small"), put("c", noise(16, 100_000))]);
+            apply(&mut machine, [Command::DeleteRange(delete_from(b"a")), put("d", noise(17, 100_000))]);
             let deliveries = all.take().deliveries;
             let delivered: Vec<_> = deliveries.iter().flat_map(|it| it.events.clone()).collect();
-            assert_eq!(delivered.len(), 13);
+            assert_eq!(delivered.len(), 21);
             assert!(delivered == keyspace.events(from, usize::MAX, true).unwrap().events);
             assert!(deliveries.iter().all(|it| it.events.iter().map(Page::bytes).sum::<usize>() < 1 << 20));
             assert!(other.take().deliveries.is_empty());
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn work_out_of_proportion_to_a_write_is_left_to_the_reading_task() {
-        for (watchers, previous_bytes) in [(1000, 1), (1, 500_000)] {
+        for (watchers, previous_bytes) in [(1000, 8), (1, 100_000)] {
             Disk::run(move |_| {
                 let (_engine, mut machine) = open();
                 let keyspace = machine.keyspace();

@@ -100,12 +100,12 @@ pub(super) fn change(record: &Record, registry: &Registry) -> Event {
         request.strip_prefix(name)?.trim_start_matches([':', '[']).strip_prefix('"')?.split('"').next()
     };
     let is_of_operator = service.ends_with(".Operators") && !method.contains("Keyspace");
-    let subject = ["name", "names", "keyspace", "group"]
+    let subject = ["name", "names", "keyspace", "group", "definition{name", "store"]
         .into_iter()
         .find_map(field)
         .filter(|_| !is_of_operator)
         .unwrap_or_default();
-    let is_of_store = method.contains("Store") || method == "Join";
+    let is_of_store = method.contains("Store") || method == "Join" || field("store").is_some();
     let keyspace = if is_of_store { "" } else { subject };
     Event {
         at_ms: audited.at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,

@@ -46,10 +46,9 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     let stranger = other.cli(0);
     stranger.refused(&["restore", text(&dir)], "give the token");
     stranger.refused(&["restore", text(&dir), "--without-operators"], "closed was closed");
-    let file = dir.join("keyspace-closed");
-    stranger.refused(&["keyspace", "restore", "copy", "--from", text(&file)], "--open");
+    stranger.refused(&["keyspace", "restore", "copy", "--from", text(&dir), "--saved-name=closed"], "--open");
     assert_eq!(stranger.done(&["keyspace", "list"])["keyspaces"].as_array().map(Vec::len), Some(1));
-    stranger.done(&["keyspace", "restore", "opened", "--from", text(&file), "--open"]);
+    stranger.done(&["keyspace", "restore", "opened", "--from", text(&dir), "--saved-name=closed", "--open"]);
     assert_eq!(get(&other, &stranger, "opened").await, Ok(1));
 
     let (new_admin, new_owner) =

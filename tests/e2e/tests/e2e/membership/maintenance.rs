@@ -96,5 +96,5 @@ fn a_store_reports_readiness_to_systemd() {
     let _store = Process::spawn(serve.env("NOTIFY_SOCKET", &path).stdout(Stdio::null())).expect("starts");
     let mut message = [0; 64];
     let length = socket.recv(&mut message).expect("a notification");
-    assert_eq!(&message[..length], b"READY=1");
+    assert_eq!(&message[..length], b"READY=1\n");
 }

@@ -48,7 +48,7 @@ async fn a_large_deletion_leads_to_its_rewind_and_only_its_owner_sees_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outages_moves_and_alarms_are_listed_after_a_restart_of_all_stores() {
-    let mut cluster = Cluster::new_with_forwarding(&[]).in_separate_zones().started();
+    let mut cluster = Cluster::new_with_forwarding(&[KEEP_HISTORY]).in_separate_zones().started();
     let (cli, name) = (cluster.cli(1), |i: usize| format!("n{}", i + 1));
     let holders = cluster.replicas().await;
     let other = (0..5).find(|i| !holders.contains(i)).expect("five stores");
@@ -56,6 +56,7 @@ async fn outages_moves_and_alarms_are_listed_after_a_restart_of_all_stores() {
     event(&cli, &[], "move", &name(other)).await;
     assert!(cluster.admin(1).etcdctl().args(["put", "k", "v"]).output().expect("runs").status.success());
     cli.done(&["keyspace", "set", "default", "--storage=2MiB"]);
+    event(&cli, &["--keyspace=default"], "change", "UpdateKeyspace default").await;
     let kv = cluster.admin(1).kv().await;
     while kv.clone().put(put_request("k", pontoon_harness::noise(300_000))).await.is_ok() {}
     event(&cli, &["--keyspace=default"], "problem-began", "keyspace-full").await;

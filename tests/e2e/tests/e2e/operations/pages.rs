@@ -168,8 +168,9 @@ async fn the_commands_of_the_page_on_backups_work() {
         done(&cluster, &words(&format!("{setup} --endpoints {endpoint}")), &[]);
     }
     let mut seen = Vec::new();
-    // Skip the commands that need object storage; the smoke tests run those.
-    let needs_none = |command: &Vec<String>| !command.iter().any(|word| word.starts_with("s3://"));
+    // Skip the commands that need object storage or a continuous backup; other tests run those.
+    let needs_none =
+        |command: &Vec<String>| !command.iter().any(|word| word.starts_with("s3://") || word == "--backup");
     for command in ["backup.md", "restore.md"].into_iter().flat_map(commands).filter(needs_none) {
         let online = [command.clone(), vec!["--endpoints".to_owned(), endpoint.clone()]].concat();
         done(&cluster, &online, &[("/var/backups/pontoon", &dir)]);

@@ -287,8 +287,8 @@ async fn the_fast_path_follows_every_change_of_access() {
     };
     assert_eq!(put_in(&tenant, "").await, Ok(()));
     assert_eq!(put_in(&tenant, "tenant-b").await, Err(Code::PermissionDenied));
-    for (change, expected) in [("open", Ok(())), ("close", Err(Code::NotFound))] {
-        scene.admin.run(&["keyspace", change, "tenant-a"]);
+    for (change, expected) in [("--closed=false", Ok(())), ("--closed", Err(Code::NotFound))] {
+        scene.admin.run(&["keyspace", "set", "tenant-a", change]);
         assert_eq!(put_in(&unbound, "tenant-a").await, expected, "after {change}");
     }
     assert_eq!(put_in(&tenant, "").await, Ok(()));
