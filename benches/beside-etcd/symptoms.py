@@ -14,7 +14,8 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import servers
 from launcher import Process, enter_namespaces, run
@@ -90,7 +91,15 @@ FAULTS: dict[str, tuple[str, Callable[[Scene], object]]] = {
 @contextlib.contextmanager
 def scene_of(pontoon: str, number: int) -> Iterator[Scene]:
     network = Network(number)
-    cluster = servers.start("pontoon", pontoon, as_admin=True, with_backup=False, hosts=network.hosts, same_ports=True, launch=network.start)
+
+    def launch(command: Sequence[object], environment: dict[str, str]) -> Process:
+        # `pontoon init` takes these addresses for other machines, and names the directories of an installation there.
+        config = next(Path(word.removeprefix("--config=")) for word in map(str, command) if word.startswith("--config="))
+        config.write_text(config.read_text().replace("/etc/pontoon", str(config.parent)).replace("/var/lib/pontoon", f"{config.parent}/data"))
+        process: Process = network.start(command, environment)
+        return process
+
+    cluster = servers.start("pontoon", pontoon, as_admin=True, with_backup=False, hosts=network.hosts, same_ports=True, launch=launch)
     with cluster as stores, contextlib.ExitStack() as running:
         yield Scene(stores, network, running)
 

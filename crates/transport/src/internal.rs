@@ -110,10 +110,22 @@ pub fn has_late_probes(transport: &Transport, store: StoreId) -> bool {
 /// Returns the measurements of the link to `store`.
 #[must_use]
 pub fn trouble(transport: &Transport, store: StoreId) -> LinkTrouble {
-    let queue = transport.shared.peer(store).map(|peer| peer.log.queue.status());
+    let Some(peer) = transport.shared.peer(store) else { return LinkTrouble::default() };
+    let [(is_control_up, control_since, control_closed), (is_log_up, log_since, log_closed)] =
+        [&peer.control, &peer.log].map(|lane| {
+            let link = lock(&lane.published);
+            (link.connected, link.since, link.disconnections)
+        });
+    let queue = peer.log.queue.status();
     LinkTrouble {
-        delivered_bytes: queue.map_or(0, |it| it.delivered_bytes),
-        waiting_bytes: queue.map_or(0, |it| it.bytes + it.in_flight_bytes),
+        disconnections: control_closed + log_closed,
+        log_down_for: if is_control_up && !is_log_up {
+            control_since.max(log_since).elapsed()
+        } else {
+            Duration::ZERO
+        },
+        delivered_bytes: queue.delivered_bytes,
+        waiting_bytes: queue.bytes + queue.in_flight_bytes,
         ..transport.shared.reports.trouble(store)
     }
 }

@@ -70,8 +70,10 @@ pub struct LinkTrouble {
     pub late_probes: u16,
     /// The time since the last late probe.
     pub late_ago: Option<Duration>,
-    /// The times since the link's latest breaks, oldest first.
-    pub breaks_ago: Vec<Duration>,
+    /// How often the connections for control and log traffic have closed.
+    pub disconnections: u64,
+    /// For how long the connection for log traffic has been down while that for control traffic was up.
+    pub log_down_for: Duration,
     /// All bytes of log traffic that the peer has acknowledged.
     pub delivered_bytes: u64,
     /// The bytes of log traffic that are queued or unacknowledged.
@@ -219,7 +221,6 @@ impl LinkReports {
         let of_link = |link: &Link| LinkTrouble {
             late_probes: link.loss.late,
             late_ago: link.loss.late_at.map(|at| at.elapsed()),
-            breaks_ago: link.breaks.0.iter().map(Instant::elapsed).filter(|ago| *ago < WINDOW).collect(),
             ..LinkTrouble::default()
         };
         self.lock().links.get(&store).map(of_link).unwrap_or_default()

@@ -103,7 +103,7 @@ pub struct LinkSymptoms {
     /// The time since the last such probe.
     #[prost(uint64, optional, tag = "3")]
     pub late_ms_ago: ::core::option::Option<u64>,
-    /// The times since the link last broke, oldest first.
+    /// The times since the link was interrupted in the last minute, oldest first: a connection closed, or a probe waited for a second.
     #[prost(uint64, repeated, tag = "4")]
     pub breaks_ms_ago: ::prost::alloc::vec::Vec<u64>,
     /// The bytes a second that the link has taken in the last seconds.
@@ -112,6 +112,9 @@ pub struct LinkSymptoms {
     /// The bytes that wait for the link.
     #[prost(uint64, tag = "6")]
     pub queued_bytes: u64,
+    /// For how long the connection for log entries has been down while that for heartbeats was up.
+    #[prost(uint64, tag = "7")]
+    pub log_down_ms: u64,
 }
 /// The recent requests of one keyspace's clients. A store counts the requests of its own clients,
 /// including those that it forwards, so the sum over all stores counts each request once.
@@ -3891,7 +3894,7 @@ pub mod admin_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/Memory").await
         }
         /// Collects the stores' health data about themselves, each other and their groups. This store
-        /// queries all others, with a timeout of one second. `pontoon_common::diagnosis` derives a list of
+        /// queries all others, with a timeout of one second. `pontoon_cluster::diagnosis` derives a list of
         /// problems from the response. NOT_FOUND if the named group does not exist.
         pub async fn health(
             &mut self,
@@ -4139,7 +4142,7 @@ pub mod admin_server {
             request: tonic::Request<super::MemoryRequest>,
         ) -> std::result::Result<tonic::Response<super::MemoryResponse>, tonic::Status>;
         /// Collects the stores' health data about themselves, each other and their groups. This store
-        /// queries all others, with a timeout of one second. `pontoon_common::diagnosis` derives a list of
+        /// queries all others, with a timeout of one second. `pontoon_cluster::diagnosis` derives a list of
         /// problems from the response. NOT_FOUND if the named group does not exist.
         async fn health(
             &self,

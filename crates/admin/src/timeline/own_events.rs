@@ -15,8 +15,9 @@ use crate::AdminService;
 const TICK: Duration = Duration::from_millis(250);
 const TICKS_PER_SETTLEMENT: u64 = 4;
 const TICKS_PER_CLEANUP: u64 = 240;
-/// A tick that is this late shows a pause.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// A tick that is this late shows a pause. Only a long pause is an event.
+const PAUSE_MIN: Duration = Duration::from_millis(300);
+const LONG_PAUSE: Duration = Duration::from_secs(1);
 /// A burst has at least this many elections. It ends after this time without one, and is reported after `BURST_MAX` in any case.
 const BURST_ELECTIONS_MIN: u64 = 3;
 const BURST_GAP: Duration = Duration::from_secs(5);
@@ -93,9 +94,14 @@ pub(super) async fn run(admin: &AdminService, timeline: &Timeline) {
         }
         tokio::time::sleep(TICK).await;
         let before = std::mem::replace(&mut woken, Instant::now());
+        let length = (woken - before).saturating_sub(TICK / 2);
         if woken - before >= TICK + PAUSE_MIN {
-            let length = woken - before - TICK / 2;
             admin.lately.paused(length);
+        } else {
+            // After a pause, the responses to probes have not been read yet.
+            admin.lately.sample_links();
+        }
+        if woken - before >= TICK + LONG_PAUSE {
             timeline.record(at(
                 before,
                 own(EventKind::StorePaused, format!("{name} did not run for {}", time(millis(length)))),

@@ -4,20 +4,25 @@
 
 use std::collections::BTreeSet;
 
-use pontoon_proto::v1::{CallInterval, LinkSymptoms, StoreHealth, Symptoms};
+use pontoon_proto::v1::{CallInterval, LinkSymptoms, Pause, StoreHealth, Symptoms};
 
 use super::costs::tenant_rates;
 use super::facts::{Facts, counted, listed, size, time};
 use super::readings::{latency, starved_percent};
 use super::{Problem, Severity, is_healthy};
 
-/// Pauses are a problem from this number on, until the last is this old.
+/// Long pauses are a problem from this number on, and others from [`SHORT_PAUSES_MIN`] recent ones.
 const PAUSES_MIN: usize = 2;
+const LONG_PAUSE_MS: u64 = 1100;
+const SHORT_PAUSES_MIN: usize = 10;
+/// A pause is recent for this long.
 const PAUSE_RECENT_MS: u64 = 30_000;
 /// A link is bad with this many late probes or breaks, until the last is this old.
 const LATE_PROBES_MIN: u32 = 5;
 const BREAKS_MIN: usize = 3;
 const LINK_RECENT_MS: u64 = 15_000;
+/// A link is also bad if only one of its connections has worked for this long.
+const HALF_UP_MS: u64 = 10_000;
 /// An interval is bad if this many of its calls, and a hundredth of them, were slow or failed.
 const BAD_CALLS_MIN: u32 = 2;
 /// Calls are a problem from this number of bad intervals on, while one of the newest few is bad.
@@ -33,7 +38,11 @@ fn reports<'a>(facts: &Facts<'a>) -> impl Iterator<Item = (&'a StoreHealth, &'a 
 fn pauses((report, symptoms): (&StoreHealth, &Symptoms)) -> Option<Problem> {
     let (name, first, last) = (&report.name, symptoms.pauses.first()?, symptoms.pauses.last()?);
     let longest = symptoms.pauses.iter().map(|pause| pause.duration_ms).max()?;
-    (symptoms.pauses.len() >= PAUSES_MIN && last.ms_ago < PAUSE_RECENT_MS).then(|| {
+    let long: Vec<_> = symptoms.pauses.iter().filter(|pause| pause.duration_ms >= LONG_PAUSE_MS).collect();
+    let is_recent = |pause: &&Pause| pause.ms_ago < PAUSE_RECENT_MS;
+    let recurs = (long.len() >= PAUSES_MIN && long.last().is_some_and(is_recent))
+        || symptoms.pauses.iter().filter(is_recent).count() >= SHORT_PAUSES_MIN;
+    recurs.then(|| {
         let (count, within) = (symptoms.pauses.len(), time(first.ms_ago + first.duration_ms));
         let what = format!("{name} keeps pausing: it did not run {count} times in {within}, for up to {}", time(longest));
         let next = format!("find out what stops the process on its machine; `pontoon store drain {name}` moves its work meanwhile");
@@ -54,9 +63,15 @@ fn link_trouble(link: &LinkSymptoms, peer: &StoreHealth) -> Option<String> {
     if late >= LATE_PROBES_MIN && runs > 1 && link.late_ms_ago.is_some_and(|ms| ms < LINK_RECENT_MS) {
         return Some(format!("{late} of the last 16 probes were lost or over 200 ms late"));
     }
+    if link.log_down_ms >= HALF_UP_MS {
+        return Some(format!(
+            "heartbeats pass, but the connection for log entries has been down for {}",
+            time(link.log_down_ms)
+        ));
+    }
     let is_recent = link.breaks_ms_ago.last().is_some_and(|ms| *ms < LINK_RECENT_MS);
     (breaks >= BREAKS_MIN && is_recent)
-        .then(|| format!("the connection broke {breaks} times in {}", time(link.breaks_ms_ago[0])))
+        .then(|| format!("a connection closed or stalled {breaks} times in {}", time(link.breaks_ms_ago[0])))
 }
 
 /// Reports bad links, except those of the `paused` stores.
@@ -90,6 +105,7 @@ fn links(facts: &Facts<'_>, paused: &[&String]) -> Option<Problem> {
     Some(
         Problem::new("links-unsteady", Severity::Risk, what, next)
             .because(evidence)
+            .because(backlogs(facts, None))
             .because(starved)
             .at(stores.clone()),
     )
@@ -190,7 +206,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::v1::{HealthResponse, Pause};
+    use pontoon_proto::v1::HealthResponse;
 
     use super::*;
 
@@ -246,6 +262,11 @@ mod tests {
             [pauses(&[9000, 1000]), pauses(&[1000]), pauses(&[50_000, 40_000])].concat(),
             ["store-pauses n2"]
         );
+        let short = |count| {
+            let pauses = (0..count).rev().map(|n| Pause { ms_ago: n * 800, duration_ms: 700 }).collect();
+            on_second(Symptoms { pauses, ..Symptoms::default() })
+        };
+        assert_eq!([short(9), short(10)].concat(), ["store-pauses n2"]);
         let calls = |slow: &[u32]| {
             on_second(Symptoms {
                 calls: slow.iter().map(|&slow| CallInterval { calls: 1000, slow, failed: 0 }).collect(),

@@ -215,6 +215,11 @@ impl RecentStats {
         self.requests.calls.experience.paused(length);
     }
 
+    /// Looks for interruptions of the links. Call it several times a second.
+    pub fn sample_links(&self) {
+        self.requests.calls.experience.sample_links(&self.store.node);
+    }
+
     /// Returns a self-report with only the last uses of the keyspaces.
     pub fn last_uses(&self) -> api::SelfReport {
         self.requests.calls.outcomes.last_uses()

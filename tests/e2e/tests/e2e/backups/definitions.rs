@@ -55,8 +55,8 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
         (stranger.clone().with_token(&admin.token), stranger.clone().with_token(&owner.token));
     new_admin.done(&["restore", text(&dir)]);
     new_admin.done(&["restore", text(&dir), "--keyspace=closed", "--as=renamed"]);
-    new_admin.done(&["keyspace", "restore", "from-file", "--from", text(&file)]);
-    new_admin.done(&["keyspace", "clone", "from-file", "copy"]);
+    new_admin.done(&["keyspace", "restore", "saved", "--from", text(&dir), "--saved-name=closed"]);
+    new_admin.done(&["keyspace", "clone", "saved", "copy"]);
     assert_eq!(get(&other, &new_admin, "copy").await, Ok(1));
     for (saved, restored) in
         [("closed", "closed"), ("closed", "renamed"), ("closed", "copy"), ("slow", "slow")]

@@ -164,7 +164,7 @@ impl Model {
                     self.commit(self.keys().into_iter().filter(|(_, kv)| kv.lease != lease).collect());
                 }
                 0 | 1 => {
-                    let id = 1 + random.below(1 << 40) as i64;
+                    let id = 1 + random.below(1_i64 << 40);
                     call!(
                         server,
                         LeaseClient.lease_grant(LeaseGrantRequest { id, ttl: 3600 }),
