@@ -104,8 +104,10 @@ pub async fn revoke(pass: &mut Pass<'_>, keyspaces: &[Described], keys: &[String
     for key in keys {
         // One revocation covers all keyspaces. If the main keyspace was deleted or replaced, only the shards list the key.
         let found = keyspaces.iter().find_map(|described| {
-            let listed =
-                described.certificates.iter().find(|it| !it.revoked && hex::encode(&it.key_sha256) == *key)?;
+            let listed = described
+                .certificates
+                .iter()
+                .find(|it| !it.revoked && hex::encode(&it.key_sha256) == *key)?;
             Some((&described.keyspace.name, listed))
         });
         if let Some((keyspace, listed)) = found {

@@ -46,12 +46,9 @@ pub fn report(resource: &mut Keyspace, diagnosis: Option<&GroupDiagnosis>, no_qu
     match (&problem, diagnosis) {
         (Some((reason, message, _)), _) => resource.set_condition("Healthy", false, reason, message),
         (None, Some(diagnosis)) => resource.set_condition("Healthy", true, "Healthy", &message(diagnosis)),
-        (None, None) => resource.set_condition(
-            "Healthy",
-            None::<bool>,
-            "NoDiagnosis",
-            "the store did not respond",
-        ),
+        (None, None) => {
+            resource.set_condition("Healthy", None::<bool>, "NoDiagnosis", "the store did not respond")
+        }
     }
     match problem {
         Some((reason, message, true)) => resource.set_condition("Ready", false, &reason, &message),

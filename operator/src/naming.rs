@@ -12,7 +12,6 @@
 
 use ring::digest::{SHA256, digest};
 
-
 const LABEL_BYTES_MAX: usize = 63;
 const TAG_BYTES: usize = 8;
 const UID_DIGITS: usize = 8;

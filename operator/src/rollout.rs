@@ -131,8 +131,7 @@ pub async fn step(
             format!("deleted the outdated pod {}, which was down", pod.name_any())
         }
         Step::Evict(pod) => {
-            if let Some(refusal) = permits::refusal(connector, pod, false).await?
-            {
+            if let Some(refusal) = permits::refusal(connector, pod, false).await? {
                 return Ok(format!("the rollout waits: {refusal}"));
             }
             let delete_options = Some(if_unchanged(pod));

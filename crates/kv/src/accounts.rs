@@ -25,7 +25,11 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// The nominal work of an idle store is this fraction of the time. It keeps a light tenant from paying for the whole process.
 const IDLE_DIVISOR: u128 = 2000;
 /// An account pays at most this multiple of the nominal prices. CPU time beyond that is the store's own, such as a scrub.
-const SCALE_MAX: f64 = 40.0;
+const SCALE_MAX: f64 = 5.0;
+/// An account's first commands and calls of a second cost this many nanoseconds more, because each wakes threads and has a Raft round
+/// and a sync of its own. Further ones share those in batches. Each pair is a number of items, and their surcharge.
+const UNBATCHED_COMMANDS: (u64, u64) = (250, 700_000);
+const UNBATCHED_CALLS: (u64, u64) = (1000, 120_000);
 /// The number of replicas that a write is assumed to have, where one store has to estimate its whole cost.
 const REPLICAS: u64 = 3;
 
@@ -78,14 +82,14 @@ impl Item {
     #[must_use]
     pub const fn price(self) -> u64 {
         match self {
-            Self::Call | Self::ForwardedCall => 16_000,
+            Self::Call | Self::ForwardedCall => 20_000,
             Self::ReceivedByte => 4,
             Self::SentByte | Self::ForwardedByte | Self::TimedNanosecond => 1,
-            Self::Message => 5000,
+            Self::Message => 2000,
             Self::Connect => 400_000,
-            Self::Command => 28_000,
-            Self::ReplicatedByte => 15,
-            Self::ChangedKey => 1050,
+            Self::Command => 10_000,
+            Self::ReplicatedByte => 7,
+            Self::ChangedKey => 525,
             Self::WatchEvent => 2000,
         }
     }
@@ -124,9 +128,12 @@ impl Usage {
         items.into_iter().map(|item| self.of(item) * item.price()).sum()
     }
 
-    /// The nominal time of the items that are not timed, in nanoseconds.
+    /// The nominal time of one second's items that are not timed, in nanoseconds.
     fn nominal(&self) -> u64 {
+        let surcharge = |count: u64, (most, price): (u64, u64)| count.min(most) * price;
         self.price_of(ITEMS) - self.of(Item::TimedNanosecond)
+            + surcharge(self.of(Item::Command), UNBATCHED_COMMANDS)
+            + surcharge(self.of(Item::Call) + self.of(Item::ForwardedCall), UNBATCHED_CALLS)
     }
 }
 
@@ -337,16 +344,17 @@ mod tests {
         let (accounts, start) = (Accounts::default(), Instant::now());
         let [writer, reader, lister] = [1, 2, 3].map(|group| accounts.of(GroupId(group)));
         accounts.settle_at(start, Duration::ZERO);
-        writer.count(Item::Call, 3000);
+        // The first thousand calls cost as much as seven thousand further ones.
+        writer.count(Item::Call, 15_000);
         reader.count(Item::Call, 1000);
         lister.count(Item::TimedNanosecond, 500_000_000);
         accounts.settle_at(start + SECOND, Duration::from_millis(900));
-        assert_eq!([&writer, &reader, &lister].map(|it| it.total().cpu.as_millis()), [297, 99, 500]);
+        assert_eq!([&writer, &reader, &lister].map(|it| it.total().cpu.as_millis()), [299, 99, 500]);
 
         // One call does not pay for a second of the store's own work.
         reader.count(Item::Call, 1);
         accounts.settle_at(start + 2 * SECOND, Duration::from_millis(1900));
-        assert_eq!((reader.total().cpu.as_millis(), reader.total().of(Item::Call)), (99, 1001));
+        assert_eq!((reader.total().cpu.as_millis(), reader.total().of(Item::Call)), (100, 1001));
         assert_eq!(accounts.recent().usages.len(), 4);
         (3..=12).for_each(|second| drop(accounts.settle_at(start + second * SECOND, 2 * SECOND)));
         assert_eq!((accounts.recent().length, accounts.recent().usages.len()), (WINDOW, 0));

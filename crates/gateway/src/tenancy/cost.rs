@@ -180,7 +180,7 @@ mod tests {
             account.count(item, count);
         }
         accounts.settle();
-        assert_eq!(costs(), [3, COST_MAX, 0]);
+        assert_eq!(costs(), [6, COST_MAX, 0]);
     }
 
     #[test]
