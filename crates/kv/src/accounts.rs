@@ -58,7 +58,7 @@ pub enum Item {
     ChangedKey,
     /// An event for one watcher.
     WatchEvent,
-    /// A nanosecond of [timed](Account::timed) work.
+    /// A nanosecond of work whose CPU time was measured.
     TimedNanosecond,
 }
 

@@ -173,9 +173,13 @@ fn moves(before: &Registry, now: &Registry) -> Vec<Event> {
 async fn follow_moves(admin: &AdminService, timeline: &Timeline) {
     // A store that returns first catches up with the moves that it has missed.
     tokio::time::sleep(if admin.store.node.identity().start > 1 { WARM_UP } else { Duration::ZERO }).await;
-    let mut before = admin.registry();
+    let (mut before, mut changes) = (admin.registry(), admin.store.registry.clone());
     loop {
-        tokio::time::sleep(MOVES_INTERVAL).await;
+        // A new group ends the interval, so that its first move has a state to compare with.
+        let created = changes.wait_for(|now| now.groups.len() > before.groups.len());
+        if tokio::time::timeout(MOVES_INTERVAL, created).await.is_ok_and(|waited| waited.is_err()) {
+            return;
+        }
         let now = admin.registry();
         if is_observer(admin) {
             moves(&before, &now).into_iter().for_each(|event| timeline.record(event));

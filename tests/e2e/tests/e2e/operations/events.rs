@@ -58,7 +58,7 @@ async fn outages_moves_and_alarms_are_listed_after_a_restart_of_all_stores() {
     cli.done(&["keyspace", "set", "default", "--storage=2MiB"]);
     event(&cli, &["--keyspace=default"], "change", "UpdateKeyspace default").await;
     let kv = cluster.admin(1).kv().await;
-    while kv.clone().put(put_request("k", pontoon_harness::noise(300_000))).await.is_ok() {}
+    while kv.clone().put(put_request("k", pontoon_harness::noise(50_000))).await.is_ok() {}
     event(&cli, &["--keyspace=default"], "problem-began", "keyspace-full").await;
 
     cluster.kill(0);
@@ -69,6 +69,7 @@ async fn outages_moves_and_alarms_are_listed_after_a_restart_of_all_stores() {
 
     // An event is durable within a second.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    (0..5).for_each(|store| cluster.kill(store));
     cluster.restart_all();
     for (kind, phrase) in [
         ("move", "tenant"),
