@@ -87,7 +87,6 @@ mod maintenance;
 mod mvcc;
 mod nesting;
 mod ownership;
-#[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod pending;
 mod salvage;
