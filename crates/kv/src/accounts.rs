@@ -28,7 +28,7 @@ const IDLE_DIVISOR: u128 = 2000;
 const SCALE_MAX: f64 = 5.0;
 /// An account's first commands and calls of a second cost this many nanoseconds more, because each wakes threads and has a Raft round
 /// and a sync of its own. Further ones share those in batches. Each pair is a number of items, and their surcharge.
-const UNBATCHED_COMMANDS: (u64, u64) = (250, 700_000);
+const UNBATCHED_COMMANDS: (u64, u64) = (250, 600_000);
 const UNBATCHED_CALLS: (u64, u64) = (1000, 120_000);
 /// The number of replicas that a write is assumed to have, where one store has to estimate its whole cost.
 const REPLICAS: u64 = 3;

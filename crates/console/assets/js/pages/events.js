@@ -53,8 +53,8 @@ export const events = {
         empty: isOwner && !query.keyspace ? "Enter the name of one of your keyspaces." : "No events.",
         columns: [
           { name: "Time (UTC)", of: (row) => el("span", { class: "used" }, timestamp(row.at_ms)) },
-          { name: "Kind", of: kind },
           { name: "Event", wide: true, of: (row) => describe(row, context) },
+          { name: "Kind", of: kind },
           { name: "Tenant", of: (row) => (row.keyspace ? link("events", { keyspace: row.keyspace }, said(row.keyspace)) : "–") },
         ],
       }),
