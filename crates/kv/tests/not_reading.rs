@@ -143,3 +143,18 @@ async fn ranges_come_in_small_parts_while_others_hold_the_memory() {
     drop(ranges);
     assert_eq!(keys(first(&mut open().await).await), 53, "the memory is there again");
 }
+
+/// With pages of the first size, the watcher would need 125 round trips, and writers could outrun it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lagging_watcher_that_reads_gets_growing_pages() {
+    let server = Running::start_with_options(Limits::default(), &EngineOptions::default()).await;
+    let mut kv = KvClient::new(server.channel().await);
+    for n in 0..VALUES {
+        kv.put(put(n, VALUE_BYTES)).await.unwrap();
+    }
+    let (mut watcher, mut pages) = (watch(&server.channel().await, 2).await, Vec::new());
+    while pages.iter().sum::<usize>() < usize::try_from(VALUES).unwrap() {
+        pages.push(watcher.message().await.unwrap().unwrap().events.len());
+    }
+    assert!(pages[0] <= 4 && pages.len() <= 10, "events in each response: {pages:?}");
+}

@@ -1,7 +1,7 @@
 //! Distributes the events of a batch from the apply step.
 //!
-//! The writer has the new versions at hand, so their events share its buffers, and no task wakes up for a write that nobody
-//! watches. Work that is out of proportion to the batch, or needs the disk, is left to the hub's reading task (`events.rs`).
+//! The writer has the new versions at hand, so their events share its buffers, and no task wakes up for a write to an
+//! unwatched key. Work that is out of proportion to the batch, or needs the disk, is left to the hub's reading task (`events.rs`).
 
 use std::mem;
 use std::sync::atomic::Ordering;
@@ -89,6 +89,7 @@ mod tests {
     use crate::command::Command;
     use crate::db::simulated_disk::Disk;
     use crate::mvcc::hub::{Interest, Mailbox, SyncedWatcher};
+    use crate::mvcc::shared_event::SharedEvent;
     use crate::mvcc::test_store::{apply, delete_from, noise, open, put};
 
     fn watch(keyspace: &Keyspace, key: &'static str, range_end: &'static str) -> Arc<Mailbox> {
@@ -115,11 +116,12 @@ mod tests {
             apply(&mut machine, (2..14).map(|seed| put("b", noise(seed, 100_000))));
             apply(&mut machine, [put("b", "small"), put("c", noise(16, 100_000))]);
             apply(&mut machine, [Command::DeleteRange(delete_from(b"a")), put("d", noise(17, 100_000))]);
-            let deliveries = all.take().deliveries;
-            let delivered: Vec<_> = deliveries.iter().flat_map(|it| it.events.clone()).collect();
+            let deliveries: Vec<_> =
+                all.take().deliveries.iter().map(|it| SharedEvent::decode_all(&it.events)).collect();
+            let delivered = deliveries.concat();
             assert_eq!(delivered.len(), 21);
             assert!(delivered == keyspace.events(from, usize::MAX, true).unwrap().events);
-            assert!(deliveries.iter().all(|it| it.events.iter().map(Page::bytes).sum::<usize>() < 1 << 20));
+            assert!(deliveries.iter().all(|it| it.iter().map(Page::bytes).sum::<usize>() < 1 << 20));
             assert!(other.take().deliveries.is_empty());
             assert_eq!(next(&keyspace), Some(keyspace.revision() + 1));
         });

@@ -205,9 +205,9 @@ pub(super) fn event(
         && let Some(record) = snapshot.get(Table::History, keys::history_key(*slot, old))?
     {
         // A small record would keep its whole page in memory.
-        let fills_page = record.len() >= Table::History.leaf_bytes_max();
+        let is_large = record.len() >= Table::History.leaf_bytes_max() / 4;
         event.prev_kv =
-            Some(if fills_page { shared(old, &record)? } else { records::key_value(old, &record, true)? });
+            Some(if is_large { shared(old, &record)? } else { records::key_value(old, &record, true)? });
     }
     Ok(event)
 }

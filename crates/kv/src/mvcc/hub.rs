@@ -9,7 +9,7 @@
 //! stream reads the history for it, with backpressure from the client, until it has caught up. The switch
 //! between the two modes and its revision are decided under one lock, so no event is duplicated or lost.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -20,6 +20,7 @@ use pontoon_proto::mvccpb::{Event, KeyValue};
 use tokio::sync::{Notify, Semaphore};
 
 use super::interest::Interests;
+use super::shared_event::SharedEvent;
 use crate::limits::responses::{ResponseCharge, StreamMemory};
 
 /// The maximum bytes of events queued for one stream, or one page if that is larger. A watcher that exceeds
@@ -34,10 +35,12 @@ const JOINED_BYTES_MAX: usize = 64 << 10;
 
 /// If one batch (page) of events goes to more watchers than this, their streams are throttled and send in turns.
 const FAN_OUT_WATCHERS: usize = 64;
-/// The number of watch responses that a keyspace's streams may send before they yield to the runtime's other
+/// The number of socket writes that a keyspace's streams may cause before they yield to the runtime's other
 /// tasks, while events go to many watchers. Otherwise every step of another keyspace's request would queue
 /// behind all the streams.
-const RESPONSES_PER_TURN: usize = 8;
+const WRITES_PER_TURN: usize = 8;
+/// This many responses of one stream take about as long as a socket write.
+const RESPONSES_PER_WRITE: usize = 16;
 
 /// The events of complete revisions, or of a part of one large revision, in order.
 #[derive(Debug, Default)]
@@ -84,15 +87,15 @@ pub(crate) struct Interest {
 }
 
 impl Interest {
-    /// Returns the event as this watcher receives it, or `None` if its type is filtered out. The key must match the
-    /// watcher.
-    pub(crate) fn share(&self, event: &Event) -> Option<Event> {
-        let wanted = if event.r#type == EventType::Delete as i32 { self.deletions } else { self.puts };
-        wanted.then(|| Event {
-            r#type: event.r#type,
-            kv: event.kv.clone(),
-            prev_kv: event.prev_kv.clone().filter(|_| self.prev_kv),
-        })
+    /// Returns whether the watcher's filters let an event of this type through.
+    pub(crate) fn wants(&self, event: &Event) -> bool {
+        if event.r#type == EventType::Delete as i32 { self.deletions } else { self.puts }
+    }
+
+    /// Returns the event as this watcher receives it.
+    pub(crate) fn view(&self, event: &Event) -> Event {
+        let prev_kv = event.prev_kv.clone().filter(|_| self.prev_kv);
+        Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv }
     }
 }
 
@@ -135,12 +138,26 @@ pub(crate) struct Held {
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) serial: u64,
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<SharedEvent>,
+    /// The revision of the first event.
+    pub(crate) first_revision: i64,
     /// The revision up to which this batch has all of the watcher's events.
     pub(crate) revision: i64,
     /// The events' charges against the stream's memory budget, held until the client has received them.
-    pub(crate) charges: Vec<ResponseCharge>,
+    charge: ResponseCharge,
+    joined_charges: Vec<ResponseCharge>,
     bytes: usize,
+}
+
+impl Delivery {
+    /// Returns the events with their memory charge.
+    pub(crate) fn into_charged(self) -> (Vec<SharedEvent>, ResponseCharge) {
+        let Self { events, charge, joined_charges, .. } = self;
+        (
+            events,
+            if joined_charges.is_empty() { charge } else { ResponseCharge::new((charge, joined_charges)) },
+        )
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -176,7 +193,7 @@ impl Default for Hub {
         Self {
             state: Mutex::default(),
             is_fanning_out: AtomicBool::default(),
-            turn: Semaphore::new(RESPONSES_PER_TURN),
+            turn: Semaphore::new(WRITES_PER_TURN),
             wake_reader: Notify::new(),
         }
     }
@@ -232,9 +249,9 @@ impl Hub {
     /// the calling stream may send before it calls again. The permits are released before the stream sends, so
     /// a client that does not read delays no other.
     pub(crate) async fn take_turn(&self, wanted: usize) -> usize {
-        let granted = wanted.min(RESPONSES_PER_TURN);
+        let granted = wanted.min(WRITES_PER_TURN * RESPONSES_PER_WRITE);
         if self.is_fanning_out.load(Ordering::Relaxed) {
-            let _turn = self.turn.acquire_many(granted as u32).await;
+            let _turn = self.turn.acquire_many(granted.div_ceil(RESPONSES_PER_WRITE) as u32).await;
             tokio::task::yield_now().await;
         }
         granted
@@ -337,28 +354,44 @@ impl Locked<'_> {
         let revision_of = |event: &Event| event.kv.as_ref().map_or(from, |kv| kv.mod_revision);
         debug_assert!(page.events.is_sorted_by_key(revision_of), "events are delivered in order");
         debug_assert!(page.events.iter().all(|event| (from..page.next).contains(&revision_of(event))));
-        let mut shares: BTreeMap<(u64, u64), Share> = BTreeMap::new();
+        let mut shares: Vec<Share> = Vec::new();
+        // By mailbox and serial number, the position of a watcher's share.
+        let mut positions: HashMap<(u64, u64), usize> = HashMap::new();
         let mut bytes = 0;
         for event in &page.events {
             let Some(kv) = &event.kv else { continue };
+            // The event without and with its previous version, each with its size.
+            let mut views = [None, None];
             state.interests.of_key(&kv.key, |follower| {
-                if follower.from > kv.mod_revision {
+                let interest = &follower.interest;
+                if follower.from > kv.mod_revision || !interest.wants(event) {
                     return;
                 }
-                let Some(event) = follower.interest.share(event) else { return };
-                let share = shares.entry((follower.mailbox.id, follower.serial));
-                let share = share.or_insert_with(|| Share::of(follower));
-                bytes += Page::memory(&event);
+                let (view, view_bytes) = views[usize::from(interest.prev_kv)].get_or_insert_with(|| {
+                    let view = interest.view(event);
+                    let bytes = Page::bytes(&view);
+                    (SharedEvent::new(view), bytes)
+                });
+                let at = match page.events.len() {
+                    1 => shares.len(),
+                    _ => *positions.entry((follower.mailbox.id, follower.serial)).or_insert(shares.len()),
+                };
+                if at == shares.len() {
+                    shares.push(Share::of(follower, kv.mod_revision));
+                }
+                let share = &mut shares[at];
+                bytes += size_of::<Event>() + *view_bytes;
                 share.is_whole &= bytes <= SHARES_BYTES_MAX;
                 if share.is_whole {
-                    share.events.push(event);
+                    share.events.push(view.clone());
+                    share.bytes += *view_bytes;
                 }
             });
         }
         if !shares.is_empty() {
             self.hub.is_fanning_out.store(shares.len() > FAN_OUT_WATCHERS, Ordering::Relaxed);
         }
-        for mut share in shares.into_values() {
+        for mut share in shares {
             // A watcher with `prev_kv` may have subscribed while these events were being read without previous
             // versions. Mark such a watcher as lagging, so that its stream reads the events again.
             let complete = share.is_whole && (with_prev || !share.follower.interest.prev_kv);
@@ -381,27 +414,32 @@ impl Locked<'_> {
 
 struct Share {
     follower: Arc<SyncedWatcher>,
-    events: Vec<Event>,
+    events: Vec<SharedEvent>,
+    first_revision: i64,
+    /// The sum of [`Page::bytes`] over the events.
+    bytes: usize,
     /// False if some of the watcher's events were left out, because the copies for all watchers exceeded
     /// their memory limit.
     is_whole: bool,
 }
 
 impl Share {
-    fn of(follower: &Arc<SyncedWatcher>) -> Self {
-        Self { follower: Arc::clone(follower), events: Vec::with_capacity(1), is_whole: true }
+    fn of(follower: &Arc<SyncedWatcher>, first_revision: i64) -> Self {
+        let (follower, events) = (Arc::clone(follower), Vec::with_capacity(1));
+        Self { follower, events, first_revision, bytes: 0, is_whole: true }
     }
 
     /// Queues these events in the mailbox of the watcher's stream. Returns false, and changes nothing, if the
     /// mailbox is full.
     fn deliver(&mut self, revision: i64) -> bool {
-        let bytes = self.events.iter().map(Page::bytes).sum::<usize>();
+        let (bytes, first_revision) = (self.bytes, self.first_revision);
         let mut held = lock(&self.follower.mailbox.held);
         if held.bytes > 0 && held.bytes + bytes > MAILBOX_BYTES_MAX {
             return false;
         }
-        let memory = self.events.iter().map(Page::memory).sum();
+        let memory = bytes + self.events.len() * size_of::<Event>();
         let Some(charge) = self.follower.mailbox.memory.take(memory) else { return false };
+        let is_first = held.bytes == 0;
         held.bytes += bytes;
         let (serial, Held { deliveries, last, .. }) = (self.follower.serial, &mut *held);
         // A stream that is behind sends fewer and larger responses, which cost less at both ends.
@@ -409,15 +447,25 @@ impl Share {
             && queued.bytes + bytes <= JOINED_BYTES_MAX
         {
             queued.events.append(&mut self.events);
-            queued.charges.push(charge);
+            queued.joined_charges.push(charge);
             (queued.revision, queued.bytes) = (revision, queued.bytes + bytes);
         } else {
             last.insert(serial, deliveries.len());
-            let events = mem::take(&mut self.events);
-            deliveries.push(Delivery { serial, events, revision, charges: vec![charge], bytes });
+            let (events, joined_charges) = (mem::take(&mut self.events), Vec::new());
+            deliveries.push(Delivery {
+                serial,
+                events,
+                first_revision,
+                revision,
+                charge,
+                joined_charges,
+                bytes,
+            });
         }
         drop(held);
-        self.follower.mailbox.notify.notify_one();
+        if is_first {
+            self.follower.mailbox.notify.notify_one();
+        }
         true
     }
 }
@@ -494,8 +542,9 @@ mod tests {
     }
 
     fn told(held: &Held) -> Vec<(u64, Vec<i64>)> {
-        let revisions =
-            |d: &Delivery| d.events.iter().filter_map(|e| Some(e.kv.as_ref()?.mod_revision)).collect();
+        let revisions = |d: &Delivery| {
+            SharedEvent::decode_all(&d.events).into_iter().filter_map(|e| Some(e.kv?.mod_revision)).collect()
+        };
         held.deliveries.iter().map(|d| (d.serial, revisions(d))).collect()
     }
 
@@ -540,7 +589,7 @@ mod tests {
         let held = mailbox.take();
         assert_eq!(told(&held), [(0, vec![1, 3]), (1, vec![2]), (0, vec![4])]);
         assert_eq!(held.deliveries.iter().map(|it| it.revision).collect::<Vec<_>>(), [3, 2, 4]);
-        assert_eq!(held.deliveries[0].charges.len(), 2);
+        assert_eq!(held.deliveries[0].joined_charges.len(), 1);
     }
 
     #[test]

@@ -40,8 +40,7 @@ impl KeyChanges {
     pub(crate) async fn wait(self) -> i64 {
         self.mailbox.notify.notified().await;
         let held = self.mailbox.take();
-        let delivered =
-            held.deliveries.iter().filter_map(|it| Some(it.events.first()?.kv.as_ref()?.mod_revision));
+        let delivered = held.deliveries.iter().map(|it| it.first_revision);
         delivered.chain(held.lagging.iter().map(|(_, next)| *next)).min().unwrap_or(self.since)
     }
 }

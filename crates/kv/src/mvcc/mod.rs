@@ -41,6 +41,7 @@ pub(crate) mod records;
 pub(crate) mod replay;
 pub(crate) mod restore;
 mod rewind;
+pub(crate) mod shared_event;
 pub(crate) mod slot;
 pub(crate) mod snapshot_records;
 pub(crate) mod state;

@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 use tower::Service;
 
 use super::success;
+use crate::mvcc::shared_event::SharedEvent;
 
 /// Messages that are ready together share one chunk of the body, until it has this size.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -32,8 +33,25 @@ type Messages<M> = BoxStream<'static, Result<M, Status>>;
 /// A message, or a part of one. Protobuf merges concatenated messages, so the parts' encodings form one message.
 pub(super) struct Part<M> {
     pub(super) message: M,
+    /// The events of a watch response, which follow the fields of `message`.
+    pub(super) events: Vec<SharedEvent>,
     /// The encoded length of the message's later parts; 0 for the last or only part.
     pub(super) following_bytes: usize,
+}
+
+impl<M: Message> Part<M> {
+    pub(super) fn whole(message: M) -> Self {
+        Self { message, events: Vec::new(), following_bytes: 0 }
+    }
+
+    pub(super) fn encoded_len(&self) -> usize {
+        self.message.encoded_len() + self.events.iter().map(SharedEvent::encoded_len).sum::<usize>()
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.message.encode_raw(out);
+        self.events.iter().for_each(|event| event.encode(out));
+    }
 }
 
 /// A request extension: the service is wrapped in [`Streams`].
@@ -95,7 +113,7 @@ pub(super) fn respond<M: Message + Default + 'static>(
     is_wrapped: bool,
     messages: Messages<M>,
 ) -> Response<Messages<M>> {
-    let parts = messages.map(|message| message.map(|message| Part { message, following_bytes: 0 }));
+    let parts = messages.map(|message| message.map(Part::whole));
     respond_in_parts(is_wrapped, parts.boxed())
 }
 
@@ -107,10 +125,13 @@ pub(super) fn respond_in_parts<M: Message + Default + 'static>(
     if !is_wrapped {
         let mut earlier = Vec::new();
         let mut merge = move |part: Result<Part<M>, Status>| match part {
-            Ok(Part { message, following_bytes: 0 }) if earlier.is_empty() => Some(Ok(message)),
-            Ok(Part { message, following_bytes }) => {
-                message.encode_raw(&mut earlier);
-                let merged = (following_bytes == 0).then(|| Bytes::from(std::mem::take(&mut earlier)))?;
+            Ok(part) if part.following_bytes == 0 && part.events.is_empty() && earlier.is_empty() => {
+                Some(Ok(part.message))
+            }
+            Ok(part) => {
+                part.encode(&mut earlier);
+                let merged =
+                    (part.following_bytes == 0).then(|| Bytes::from(std::mem::take(&mut earlier)))?;
                 Some(M::decode(merged).map_err(|error| Status::internal(error.to_string())))
             }
             Err(status) => Some(Err(status)),
@@ -133,7 +154,7 @@ struct EncodedStream<M> {
 }
 
 fn encode(part: &Part<impl Message>, owed_bytes: &mut usize, chunk: &mut Vec<u8>) -> Result<(), Status> {
-    let length = part.message.encoded_len();
+    let length = part.encoded_len();
     chunk.reserve(PREFIX_BYTES + length);
     if *owed_bytes == 0 {
         let prefix = prefix(length + part.following_bytes)
@@ -143,7 +164,7 @@ fn encode(part: &Part<impl Message>, owed_bytes: &mut usize, chunk: &mut Vec<u8>
         assert_eq!(*owed_bytes, length + part.following_bytes, "the parts add up to the announced length");
     }
     *owed_bytes = part.following_bytes;
-    part.message.encode_raw(chunk);
+    part.encode(chunk);
     Ok(())
 }
 

@@ -7,7 +7,7 @@
 //!
 //! A client that never reads must cost little. New events are queued for it while its memory budget allows
 //! ([`StreamMemory`](crate::limits::responses::StreamMemory)), and are otherwise reread later. While a stream catches up, only
-//! one response is in flight. So no client waits for one that does not read, except for the memory of a large event or of a
+//! one response is in flight outside that budget. So no client waits for one that does not read, except for the memory of a large event or of a
 //! part of a large revision; `limits/slow_watcher.rs` bounds that wait.
 
 mod large_revision;
@@ -29,7 +29,7 @@ use pontoon_proto::etcdserverpb::watch_create_request::FilterType;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::watch_server::Watch;
 use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use pontoon_proto::mvccpb::{Event, KeyValue};
+use pontoon_proto::mvccpb::KeyValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -48,8 +48,9 @@ use crate::limits::responses::{ChargedStream, ResponseCharge};
 use crate::limits::shares::{WatcherPermit, WatcherShare};
 use crate::limits::slow_watcher::{PageCharge, StreamAbort};
 use crate::mvcc::events;
-use crate::mvcc::hub::{Delivery, Followed, Interest, Mailbox, Page, SyncedWatcher};
+use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
 use crate::mvcc::records::{KeyRange, Revision};
+use crate::mvcc::shared_event::SharedEvent;
 use crate::mvcc::state::{Keyspace, QuotaPermit};
 use crate::ownership::{Ownership, Stage};
 use pontoon_proto::FailureCause;
@@ -61,6 +62,10 @@ const PAGE_BYTES: usize = 64 << 10;
 /// While a stream catches up, each page may be twice as large as the one before, up to this size, if the stream's budget has the
 /// memory. A client that reads promptly then outruns the writers.
 const PAGE_BYTES_MAX: usize = 2 << 20;
+
+/// The number of pages with reserved memory that may be in flight, so that one is read while the previous one is sent. Any other
+/// page takes all these permits.
+const PAGE_PERMITS: u32 = 2;
 
 /// The maximum number of batches that a watch stream queues for its connection. A batch is one response, or the new events of one
 /// turn of the hub.
@@ -105,13 +110,14 @@ struct Watcher {
 
 impl Watcher {
     /// Returns this lagging watcher's events in `page`, up to the revision `last`.
-    fn events_in(&self, page: &Page, last: i64) -> Vec<Event> {
+    fn events_in(&self, page: &Page, last: i64) -> Vec<SharedEvent> {
         let interest = &self.follower.interest;
         let range = KeyRange::new(&interest.key, &interest.range_end);
         let concerns =
             |kv: &KeyValue| (self.next..=last).contains(&kv.mod_revision) && range.contains(&kv.key);
         let concerning = page.events.iter().filter(|event| event.kv.as_ref().is_some_and(concerns));
-        concerning.filter_map(|event| interest.share(event)).collect()
+        let wanted = concerning.filter(|event| interest.wants(event));
+        wanted.map(|event| SharedEvent::new(interest.view(event))).collect()
     }
 }
 
@@ -126,7 +132,7 @@ struct Stream<C> {
     keyspace: Arc<Keyspace>,
     responses: mpsc::Sender<Vec<Charged>>,
     mailbox: Arc<Mailbox>,
-    /// A single permit, held while a page of history for lagging watchers is in flight to the client.
+    /// See [`PAGE_PERMITS`]. They are held while a page of history for lagging watchers is in flight to the client.
     page_permit: Arc<Semaphore>,
     /// The memory of the last such page.
     page_bytes: usize,
@@ -171,7 +177,7 @@ impl<C: Consensus> Stream<C> {
         loop {
             let behind = !self.lagging.is_empty();
             let (responses, mailbox) = (self.responses.clone(), Arc::clone(&self.mailbox));
-            let page_permit = Arc::clone(&self.page_permit);
+            let (page_permit, permits) = (Arc::clone(&self.page_permit), self.permits_of_next_page());
             let step = tokio::select! {
                 // Handle the client's requests first, so that it can cancel a watcher that is catching up.
                 biased;
@@ -196,7 +202,7 @@ impl<C: Consensus> Stream<C> {
                     self.report_position().boxed()
                 }
                 () = mailbox.notify.notified() => self.distribute().boxed(),
-                () = async { drop(page_permit.acquire().await) }, if behind => self.catch_up().boxed(),
+                () = async { drop(page_permit.acquire_many(permits).await) }, if behind => self.catch_up().boxed(),
             };
             if step.await.is_err() {
                 break;
@@ -212,18 +218,9 @@ impl<C: Consensus> Stream<C> {
             - self.services.0.watchers.available_permits()
     }
 
-    async fn send(&self, revision: i64, response: WatchResponse) -> Result<(), StreamClosed> {
-        self.send_charged(revision, response, None).await
-    }
-
-    async fn send_charged(
-        &self,
-        revision: i64,
-        mut response: WatchResponse,
-        charge: Option<ResponseCharge>,
-    ) -> Result<(), StreamClosed> {
+    async fn send(&self, revision: i64, mut response: WatchResponse) -> Result<(), StreamClosed> {
         response.header = self.services.header(&self.keyspace, revision);
-        self.send_part(Part { message: response, following_bytes: 0 }, charge).await
+        self.send_part(Part::whole(response), None).await
     }
 
     async fn send_part(
@@ -238,8 +235,7 @@ impl<C: Consensus> Stream<C> {
         if batch.is_empty() {
             return Ok(());
         }
-        let events =
-            batch.iter().filter_map(|(part, _)| part.as_ref().ok()).map(|it| it.message.events.len());
+        let events = batch.iter().filter_map(|(part, _)| part.as_ref().ok()).map(|it| it.events.len());
         self.keyspace.account.count(crate::accounts::Item::WatchEvent, events.sum());
         self.responses.send(batch).await.map_err(|_| StreamClosed)
     }
@@ -445,19 +441,20 @@ impl<C: Consensus> Stream<C> {
         while deliveries.len() > 0 {
             let granted = self.keyspace.hub.take_turn(deliveries.len()).await;
             let mut batch = Vec::with_capacity(granted);
-            for Delivery { serial, events, revision, charges, .. } in deliveries.by_ref().take(granted) {
-                let Some(&watch_id) = self.serials.get(&serial) else { continue };
+            let mut header = self.services.header(&self.keyspace, 0);
+            for delivery in deliveries.by_ref().take(granted) {
+                let Some(&watch_id) = self.serials.get(&delivery.serial) else { continue };
                 let Some(watcher) = self.watchers.get_mut(&watch_id) else { continue };
                 watcher.busy = true;
-                let charge = ResponseCharge::new(charges);
+                let (revision, (events, charge)) = (delivery.revision, delivery.into_charged());
                 if watcher.fragment {
                     self.send_batch(mem::take(&mut batch)).await?;
                     self.send_events(watch_id, true, revision, events, &charge).await?;
                     continue;
                 }
-                let header = self.services.header(&self.keyspace, revision);
-                let message = WatchResponse { header, watch_id, events, ..Default::default() };
-                batch.push((Ok(Part { message, following_bytes: 0 }), Some(charge)));
+                header.get_or_insert_default().revision = revision;
+                let message = WatchResponse { header, watch_id, ..Default::default() };
+                batch.push((Ok(Part { message, events, following_bytes: 0 }), Some(charge)));
             }
             self.send_batch(batch).await?;
         }
@@ -512,6 +509,10 @@ impl<C: Consensus> Stream<C> {
         self.end(outcome::replica_ended()).await
     }
 
+    fn permits_of_next_page(&self) -> u32 {
+        if self.page_bytes > 0 { 1 } else { PAGE_PERMITS }
+    }
+
     /// Sends one page of history to the lagging watchers. Those that catch up are subscribed to new events again.
     async fn catch_up(&mut self) -> Result<(), StreamClosed> {
         let ids: Vec<i64> = self.lagging.iter().copied().collect();
@@ -519,6 +520,11 @@ impl<C: Consensus> Stream<C> {
         let Some(main) = from else { return Ok(()) };
         let wanted = (2 * self.page_bytes + PAGE_BYTES).min(PAGE_BYTES_MAX);
         let reserved = (self.page_bytes > 0).then(|| self.mailbox.memory.take(wanted)).flatten();
+        if reserved.is_none() && mem::take(&mut self.page_bytes) > 0 {
+            // A page outside the budget must wait until no other one is in flight.
+            return Ok(());
+        }
+        let permits = self.permits_of_next_page();
         let reserved_bytes = if reserved.is_some() { wanted } else { 0 };
         let (page, charge) = self
             .read_page(&ids, Revision { main, sub: 0 }, reserved_bytes.max(PAGE_BYTES), reserved_bytes)
@@ -535,7 +541,8 @@ impl<C: Consensus> Stream<C> {
         for &id in &ids {
             // Send one lagging watcher's response at a time. Preparing all responses at once could keep one
             // copy of the events per watcher in memory.
-            let turn = Arc::clone(&self.page_permit).acquire_owned().await;
+            let permits = if ids.len() == 1 { permits } else { PAGE_PERMITS };
+            let turn = Arc::clone(&self.page_permit).acquire_many_owned(permits).await;
             charge.record_progress();
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
             let events = watcher.events_in(&page, page.revision);
@@ -570,26 +577,29 @@ impl<C: Consensus> Stream<C> {
         id: i64,
         fragment: bool,
         revision: i64,
-        events: Vec<Event>,
+        events: Vec<SharedEvent>,
         charge: &ResponseCharge,
     ) -> Result<(), StreamClosed> {
-        let send = |response| self.send_charged(revision, response, Some(charge.clone()));
+        let send = |events, fragment| {
+            let header = self.services.header(&self.keyspace, revision);
+            let message = WatchResponse { header, watch_id: id, fragment, ..Default::default() };
+            self.send_part(Part { message, events, following_bytes: 0 }, Some(charge.clone()))
+        };
         if !fragment {
-            return send(WatchResponse { watch_id: id, events, ..Default::default() }).await;
+            return send(events, false).await;
         }
         let mut part = Vec::new();
         let mut bytes = 0;
         for event in events {
-            let size = Page::bytes(&event);
+            let size = event.encoded_len();
             if !part.is_empty() && bytes + size > FRAGMENT_BYTES {
-                let events = mem::take(&mut part);
-                send(WatchResponse { watch_id: id, fragment: true, events, ..Default::default() }).await?;
+                send(mem::take(&mut part), true).await?;
                 bytes = 0;
             }
             bytes += size;
             part.push(event);
         }
-        send(WatchResponse { watch_id: id, events: part, ..Default::default() }).await
+        send(part, false).await
     }
 
     /// Cancels the watchers whose next revision is compacted, because they might miss events.
@@ -698,7 +708,7 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             keyspace,
             responses,
             mailbox,
-            page_permit: Arc::new(Semaphore::new(1)),
+            page_permit: Arc::new(Semaphore::new(PAGE_PERMITS as usize)),
             page_bytes: 0,
             watchers: BTreeMap::new(),
             serials: HashMap::new(),

@@ -11,10 +11,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pontoon_proto::etcdserverpb::WatchResponse;
-use prost::Message as _;
 use tonic::Status;
 
-use super::{Stream, StreamClosed};
+use super::{PAGE_PERMITS, Stream, StreamClosed};
 use crate::consensus::Consensus;
 use crate::limits::responses::ResponseCharge;
 use crate::mvcc::hub::Page;
@@ -48,7 +47,7 @@ impl<C: Consensus> Stream<C> {
                 return Ok(());
             }
             for &id in &ids {
-                let bytes = self.response_for(id, &page, revision).encoded_len();
+                let bytes = self.part_for(id, &page, revision).encoded_len();
                 if bytes > 0 {
                     extents.entry(id).or_insert((from, 0)).1 += bytes;
                 }
@@ -68,10 +67,10 @@ impl<C: Consensus> Stream<C> {
         Ok(())
     }
 
-    /// Returns a response that has only a watcher's events of `revision` in `page`.
-    fn response_for(&self, id: i64, page: &Page, revision: i64) -> WatchResponse {
+    /// Returns a part of a response that has only a watcher's events of `revision` in `page`.
+    fn part_for(&self, id: i64, page: &Page, revision: i64) -> Part<WatchResponse> {
         let events = self.watchers.get(&id).map(|w| w.events_in(page, revision)).unwrap_or_default();
-        WatchResponse { events, ..WatchResponse::default() }
+        Part { message: WatchResponse::default(), events, following_bytes: 0 }
     }
 
     /// Sends a watcher's events of one revision, which begin at `from` and have the encoded length `bytes`.
@@ -80,10 +79,10 @@ impl<C: Consensus> Stream<C> {
         let (revision, mut next, mut left) = (from.main, Some(from), bytes);
         while left > 0 {
             let Some(from) = next else { break };
-            let turn = Arc::clone(&self.page_permit).acquire_owned().await;
+            let turn = Arc::clone(&self.page_permit).acquire_many_owned(PAGE_PERMITS).await;
             let (page, charge) = self.read_page(&[id], from, PART_BYTES, 0).await?;
-            let mut message = self.response_for(id, &page, revision);
-            let rest = left.checked_sub(message.encoded_len()).filter(|_| page.compact_revision <= revision);
+            let mut part = self.part_for(id, &page, revision);
+            let rest = left.checked_sub(part.encoded_len()).filter(|_| page.compact_revision <= revision);
             let Some(rest) = rest else { break };
             next = continuation(&page, revision);
             drop(page);
@@ -91,10 +90,11 @@ impl<C: Consensus> Stream<C> {
                 continue;
             }
             if accepts_fragments || left == bytes {
+                let message = &mut part.message;
                 message.header = self.services.header(&self.keyspace, revision);
                 (message.watch_id, message.fragment) = (id, accepts_fragments && rest > 0);
             }
-            let part = Part { message, following_bytes: if accepts_fragments { 0 } else { rest } };
+            part.following_bytes = if accepts_fragments { 0 } else { rest };
             self.send_part(part, Some(ResponseCharge::new((turn, charge)))).await?;
             left = rest;
         }
