@@ -11,7 +11,7 @@ pub(super) enum Operation<'a> {
     Insert {
         key: &'a [u8],
         value: &'a [u8],
-        /// A buffer with exactly the key and the value, which a new leaf shares instead of copying it.
+        /// A buffer with exactly the key and the value, which a leaf may share instead of copying it.
         record: Option<&'a Bytes>,
     },
     /// Removes the keys from `first` to `last`, both included.
@@ -56,8 +56,8 @@ impl Batch {
         self.push(table, Kind::Insert, key.as_ref(), value.as_ref());
     }
 
-    /// Like [`insert`](Self::insert), for a value that may be large and is the concatenation of `parts`. It is copied only once
-    /// if it begins a leaf. Returns the value, which shares that copy.
+    /// Like [`insert`](Self::insert), for a value that may be large and is the concatenation of `parts`. A large one is
+    /// copied only once. Returns the value, which shares that copy.
     pub fn insert_parts(&mut self, table: Table, key: &[u8], parts: [&[u8]; 2]) -> Bytes {
         let record = Bytes::from([key, parts[0], parts[1]].concat());
         let value = record.slice(key.len()..);

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::batch::Operation;
-use super::entries::Entries;
 use super::page::{Address, Child, Link, Page};
 use super::segments::{Caching, Segments};
 use super::table::Table;
@@ -131,7 +130,7 @@ impl Editor<'_> {
     ) -> Result<Siblings, StoreError> {
         self.change(child, |editor, page| {
             if page.is_leaf() {
-                return Ok(editor.insert_into_leaf(page, key, value));
+                return Ok(editor.insert_into_leaf(page, key, value, record));
             }
             let at = page.entries.floor(key);
             let appended = if page.height == 1 {
@@ -175,19 +174,27 @@ impl Editor<'_> {
         let last = full.entries.key(full.entries.len() - 1);
         Ok((last < key).then(|| {
             let record = record.cloned().unwrap_or_else(|| [key, value].concat().into());
-            let leaf = Page { entries: Entries::of_record(record, key.len()), ..Page::default() };
+            let mut leaf = Page::default();
+            leaf.entries.insert_record(0, &record, key.len());
             (separator(last, key), Child::dirty(leaf))
         }))
     }
 
-    fn insert_into_leaf(&self, leaf: &mut Page, key: &[u8], value: &[u8]) -> Siblings {
+    fn insert_into_leaf(
+        &self,
+        leaf: &mut Page,
+        key: &[u8],
+        value: &[u8],
+        record: Option<&Bytes>,
+    ) -> Siblings {
         // Values are nearly always appended. One comparison then saves the cache misses of a binary search.
         let end = leaf.entries.len();
         let is_append = self.table.holds_values() && end > 0 && leaf.entries.key(end - 1) < key;
         let found = if is_append { Err(end) } else { leaf.entries.search(key) };
-        match found {
-            Ok(at) => leaf.entries.replace(at, key, value),
-            Err(at) => leaf.entries.insert(at, key, value),
+        match (found, record) {
+            (Ok(at), _) => leaf.entries.replace(at, key, value),
+            (Err(at), Some(record)) => leaf.entries.insert_record(at, record, key.len()),
+            (Err(at), None) => leaf.entries.insert(at, key, value),
         }
         let is_full =
             |leaf: &Page| leaf.entries.bytes() > self.table.leaf_bytes_max() && leaf.entries.len() > 1;

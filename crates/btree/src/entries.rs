@@ -12,7 +12,13 @@ const LONG_PREFIX_BYTES_MIN: usize = 64;
 /// A page with a long common prefix may take this many times its size limit in memory.
 const LONG_PREFIX_FACTOR_MAX: usize = 16;
 
-/// The position of one record in [`Entries::data`]: its key, directly followed by its value.
+/// A record of at least this size keeps the buffer that it arrives in. Smaller ones share [`Entries::data`].
+const OWN_BUFFER_BYTES_MIN: usize = 1 << 10;
+
+/// The flag of a [`Span::offset`] that is an index into [`Entries::buffers`].
+const OWN_BUFFER: u32 = 1 << 31;
+
+/// The position of one record: its key, directly followed by its value.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     offset: u32,
@@ -21,20 +27,31 @@ struct Span {
 }
 
 impl Span {
+    fn len(self) -> usize {
+        self.key_len as usize + self.value_len as usize
+    }
+
+    /// Returns the index of the record's own buffer, if it has one.
+    fn buffer(self) -> Option<usize> {
+        (self.offset & OWN_BUFFER != 0).then_some((self.offset ^ OWN_BUFFER) as usize)
+    }
+
+    /// Returns the record's bytes within its buffer.
+    fn record(self) -> Range<usize> {
+        let start = if self.buffer().is_some() { 0 } else { self.offset as usize };
+        start..start + self.len()
+    }
+
     fn key(self) -> Range<usize> {
-        self.offset as usize..(self.offset + self.key_len) as usize
+        self.record().start..self.record().start + self.key_len as usize
     }
 
     fn value(self) -> Range<usize> {
         self.key().end..self.record().end
     }
-
-    fn record(self) -> Range<usize> {
-        self.offset as usize..(self.offset + self.key_len + self.value_len) as usize
-    }
 }
 
-/// Records in key order. A clone shares the buffer, and a removal never copies it.
+/// Records in key order. A clone shares the buffers, and a removal never copies them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entries {
     /// The buffer with the page's keys and values. It may contain gaps: removed records, and the length
@@ -42,16 +59,25 @@ pub(super) struct Entries {
     data: Bytes,
     /// The size of the allocation behind `data`.
     capacity: usize,
+    /// The buffers of large records, which a change of the page does not copy. That of a removed record is empty.
+    buffers: Vec<Bytes>,
     spans: Vec<Span>,
     /// The total length of all keys and values.
     bytes: usize,
 }
 
 impl Entries {
-    /// Returns the entries of one record: a key of `key_len` bytes, followed by its value.
-    pub(super) fn of_record(data: Bytes, key_len: usize) -> Self {
-        let span = Span { offset: 0, key_len: key_len as u32, value_len: (data.len() - key_len) as u32 };
-        Self { capacity: data.len(), spans: vec![span], bytes: data.len(), data }
+    fn buffer_of(&self, span: Span) -> &Bytes {
+        span.buffer().map_or(&self.data, |at| &self.buffers[at])
+    }
+
+    fn key_of(&self, span: Span) -> &[u8] {
+        &self.buffer_of(span)[span.key()]
+    }
+
+    /// The total length of the records that have their own buffers.
+    fn own_bytes(&self) -> usize {
+        self.buffers.iter().map(Bytes::len).sum()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -76,39 +102,38 @@ impl Entries {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.capacity + self.spans.capacity() * size_of::<Span>()
+        let lists = self.spans.capacity() * size_of::<Span>() + self.buffers.capacity() * size_of::<Bytes>();
+        self.capacity + self.own_bytes() + lists
     }
 
     pub(super) fn key(&self, at: usize) -> &[u8] {
-        &self.data[self.spans[at].key()]
+        self.key_of(self.spans[at])
     }
 
     pub(super) fn value(&self, at: usize) -> &[u8] {
-        &self.data[self.spans[at].value()]
+        &self.buffer_of(self.spans[at])[self.spans[at].value()]
     }
 
     /// Returns the key of the record at `at` without copying it. The result keeps the page's whole buffer
     /// alive.
     pub(super) fn shared_key(&self, at: usize) -> Bytes {
-        self.data.slice(self.spans[at].key())
+        self.buffer_of(self.spans[at]).slice(self.spans[at].key())
     }
 
     /// Returns a value without copying it. The result keeps the whole buffer alive.
     pub(super) fn shared_value(&self, at: usize) -> Bytes {
-        self.data.slice(self.spans[at].value())
+        self.buffer_of(self.spans[at]).slice(self.spans[at].value())
     }
 
     /// Binary search, with the result of [`slice::binary_search`].
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let data = &self.data[..];
-        self.spans.binary_search_by(|span| data[span.key()].cmp(key))
+        self.spans.binary_search_by(|span| self.key_of(*span).cmp(key))
     }
 
     /// For a branch page: returns the position of the last key that is at most `key`. The first key counts as
     /// lower than any key, so there always is one.
     pub(super) fn floor(&self, key: &[u8]) -> usize {
-        let data = &self.data[..];
-        self.spans[1..].partition_point(|span| &data[span.key()] <= key)
+        self.spans[1..].partition_point(|span| self.key_of(*span) <= key)
     }
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8], value: &[u8]) {
@@ -122,9 +147,34 @@ impl Entries {
         self.data = data.freeze();
     }
 
+    /// Inserts a key of `key_len` bytes that is followed by its value. A large record is not copied, and neither is the first.
+    pub(super) fn insert_record(&mut self, at: usize, record: &Bytes, key_len: usize) {
+        let (key, value) = record.split_at(key_len);
+        let offset = if record.len() >= OWN_BUFFER_BYTES_MIN {
+            self.keep_buffer(record.clone())
+        } else if self.spans.is_empty() {
+            (self.data, self.capacity) = (record.clone(), record.len());
+            0
+        } else {
+            return self.insert(at, key, value);
+        };
+        self.spans.insert(at, Span { offset, key_len: key_len as u32, value_len: value.len() as u32 });
+        self.bytes += record.len();
+    }
+
+    /// Stores a record's own buffer, and returns the offset of its span.
+    fn keep_buffer(&mut self, record: Bytes) -> u32 {
+        let at = self.buffers.iter().position(Bytes::is_empty).unwrap_or_else(|| {
+            self.buffers.push(Bytes::new());
+            self.buffers.len() - 1
+        });
+        self.buffers[at] = record;
+        at as u32 | OWN_BUFFER
+    }
+
     /// Overwrites the record at `at`, whose key is `key`.
     pub(super) fn replace(&mut self, at: usize, key: &[u8], value: &[u8]) {
-        if self.spans[at].value_len as usize == value.len() {
+        if self.spans[at].value_len as usize == value.len() && self.spans[at].buffer().is_none() {
             let mut data = self.writable(0);
             data[self.spans[at].value()].copy_from_slice(value);
             self.data = data.freeze();
@@ -135,15 +185,26 @@ impl Entries {
     }
 
     pub(super) fn remove(&mut self, range: Range<usize>) {
-        self.bytes -= self.spans.drain(range).map(|span| span.record().len()).sum::<usize>();
+        for span in self.spans.drain(range) {
+            self.bytes -= span.len();
+            if let Some(at) = span.buffer() {
+                self.buffers[at] = Bytes::new();
+            }
+        }
     }
 
     /// Moves the records from `at` on into a new `Entries`. Both halves get a buffer of their own.
     pub(super) fn split_off(&mut self, at: usize) -> Self {
-        let spans = self.spans.split_off(at);
-        let bytes = spans.iter().map(|span| span.record().len()).sum();
-        self.bytes -= bytes;
-        let mut right = Self { data: self.data.clone(), capacity: 0, spans, bytes };
+        let mut right = Self { data: self.data.clone(), ..Self::default() };
+        right.spans.reserve_exact(self.len() - at);
+        for mut span in self.spans.drain(at..) {
+            if let Some(at) = span.buffer() {
+                span.offset = right.keep_buffer(std::mem::take(&mut self.buffers[at]));
+            }
+            right.bytes += span.len();
+            right.spans.push(span);
+        }
+        self.bytes -= right.bytes;
         for half in [&mut *self, &mut right] {
             let data = std::mem::take(&mut half.data);
             half.data = half.packed(&data, 0).freeze();
@@ -155,7 +216,7 @@ impl Entries {
     pub(super) fn middle(&self) -> usize {
         let mut sum = 0;
         let before = self.spans.iter().take_while(|span| {
-            sum += span.record().len();
+            sum += span.len();
             sum <= self.bytes / 2
         });
         before.count().clamp(1, self.len() - 1)
@@ -168,7 +229,7 @@ impl Entries {
             Ok(own) if own.capacity() - own.len() >= extra => return own,
             // The buffer is already unshared, so this batch has inserted into the page before. Reserve extra
             // space, because more inserts are likely to follow.
-            Ok(own) => (own.freeze(), (self.bytes / 2).min(8 << 10)),
+            Ok(own) => (own.freeze(), ((self.bytes - self.own_bytes()) / 2).min(8 << 10)),
             Err(shared) => (shared, 0),
         };
         self.packed(&data, extra + spare)
@@ -177,12 +238,13 @@ impl Entries {
     /// Copies the page's records from `data` into a new buffer with room for `extra` more bytes. Drops the
     /// gaps between records unless they are small.
     fn packed(&mut self, data: &[u8], extra: usize) -> BytesMut {
-        let keeps_gaps = data.len() <= self.bytes + self.bytes / 8;
-        let mut copy = BytesMut::with_capacity(if keeps_gaps { data.len() } else { self.bytes } + extra);
+        let bytes = self.bytes - self.own_bytes();
+        let keeps_gaps = data.len() <= bytes + bytes / 8;
+        let mut copy = BytesMut::with_capacity(if keeps_gaps { data.len() } else { bytes } + extra);
         if keeps_gaps {
             copy.extend_from_slice(data);
         } else {
-            for span in &mut self.spans {
+            for span in self.spans.iter_mut().filter(|span| span.buffer().is_none()) {
                 let record = &data[span.record()];
                 span.offset = copy.len() as u32;
                 copy.extend_from_slice(record);
@@ -210,7 +272,7 @@ impl Entries {
         for span in spans {
             put_varint(out, u64::from(span.key_len));
             put_varint(out, u64::from(span.value_len));
-            out.extend_from_slice(&self.data[span.record()]);
+            out.extend_from_slice(&self.buffer_of(*span)[span.record()]);
         }
     }
 
@@ -222,11 +284,12 @@ impl Entries {
             let key_len = u32::try_from(take_varint(rest)?).ok()?;
             let value_len = u32::try_from(take_varint(rest)?).ok()?;
             let len = key_len as usize + value_len as usize;
-            spans.push(Span { offset: u32::try_from(page.len() - rest.len()).ok()?, key_len, value_len });
+            let offset = u32::try_from(page.len() - rest.len()).ok().filter(|offset| *offset < OWN_BUFFER)?;
+            spans.push(Span { offset, key_len, value_len });
             *rest = rest.get(len..)?;
             bytes += len;
         }
-        Some(Self { data: page.clone(), capacity: page.len(), spans, bytes })
+        Some(Self { data: page.clone(), capacity: page.len(), buffers: Vec::new(), spans, bytes })
     }
 }
 
@@ -244,12 +307,29 @@ mod tests {
         (0..entries.len()).map(|at| (entries.key(at).to_vec(), entries.shared_value(at).to_vec())).collect()
     }
 
+    #[test]
+    fn a_large_record_is_never_copied_and_is_freed_with_its_removal() {
+        let large = [1, 2, 3].map(|fill| Bytes::from(vec![fill; 6000]));
+        let mut entries = Entries::default();
+        for record in &large {
+            let _snapshot = entries.clone();
+            entries.insert_record(entries.len(), record, 8);
+            entries.insert(entries.len(), &[record[0]; 9], b"small");
+        }
+        let mut right = entries.split_off(3);
+        let values = [entries.value(0), entries.value(2), right.value(1)];
+        assert_eq!(values.map(<[u8]>::as_ptr), large.each_ref().map(|record| record[8..].as_ptr()));
+        assert!((6000..7000).contains(&right.heap_bytes()));
+        right.remove(1..2);
+        assert!(large[2].is_unique() && right.heap_bytes() < 1000);
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
         fn changes_match_a_list_and_leave_snapshots_alone(
-            steps in prop::collection::vec((0..12u8, any::<Index>(), 0..600usize), 0..150),
+            steps in prop::collection::vec((0..15u8, any::<Index>(), 0..600usize), 0..150),
         ) {
             let (mut entries, mut list, mut snapshots) = (Entries::default(), Records::new(), Vec::new());
             for (fill, (action, index, len)) in (0..).zip(steps) {
@@ -266,6 +346,10 @@ mod tests {
                     2 if list.len() > 20 => snapshots.push((entries.split_off(at), list.split_off(at))),
                     3 => snapshots.clear(),
                     4..=6 => snapshots.push((entries.clone(), list.clone())),
+                    7..=9 => {
+                        list.insert(at, (vec![fill; len % 9], vec![fill; 4 * len]));
+                        entries.insert_record(at, &vec![fill; len % 9 + 4 * len].into(), len % 9);
+                    }
                     _ => {
                         list.insert(at, (vec![fill; len % 9], vec![fill; len]));
                         entries.insert(at, &list[at].0, &list[at].1);
