@@ -31,6 +31,8 @@ pub(crate) const READ_BYTES: usize = 32 << 10;
 pub(crate) const IO_CALLS_PER_POLL: usize = 4;
 /// It also yields after a batch of output of this size.
 const LARGE_WRITE_BYTES: usize = 64 << 10;
+/// While a stream that must [keep pace](crate::KeepPace) has unsent data, the task yields after this many writes instead.
+const KEEP_PACE_WRITES_PER_POLL: usize = 8;
 /// While small calls are in flight, a connection keeps empty buffers up to this capacity for reuse. An idle one keeps none.
 const KEPT_BYTES_MAX: usize = 4 << 10;
 
@@ -151,6 +153,7 @@ where
         running: FuturesUnordered::new(),
         writing: Vec::new(),
         written: 0,
+        has_lingered: false,
         life: KeepAlive::Silent,
     };
     let (mut stop, mut timer) = (pin!(stop.fuse()), pin!(tokio::time::sleep(rules.silence_max)));
@@ -218,6 +221,8 @@ struct Connection<Io, H: Handler> {
     running: FuturesUnordered<Abortable<CatchUnwind<AssertUnwindSafe<BoxFuture<'static, ()>>>>>,
     writing: Vec<u8>,
     written: usize,
+    /// Whether the task has let the other ready tasks add to the output that it writes next.
+    has_lingered: bool,
     life: KeepAlive,
 }
 
@@ -253,6 +258,15 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
             (self.heads, self.heads_expiry) = Default::default();
         }
         while let Poll::Ready(Some(_)) = self.running.poll_next_unpin(cx) {}
+        // Each task that sends a frame wakes this one, and tokio runs a woken task next. Let the other ready tasks run first, so that
+        // their frames share the write.
+        self.has_lingered = !self.has_lingered
+            && self.written == self.writing.len()
+            && self.shared.with(|session| session.expects_more_output());
+        if self.has_lingered {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         // The request handlers may have used up the task's tokio cooperative budget. Write their responses
         // anyway, instead of waiting for the next poll.
         let written = tokio::task::unconstrained(poll_fn(|cx| self.poll_write(cx))).poll_unpin(cx)?;
@@ -343,14 +357,15 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
 
     /// Writes the pending output. Ready when all of it is written.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        for _ in 0..IO_CALLS_PER_POLL {
+        let mut keeps_pace = false;
+        for writes in 1..=KEEP_PACE_WRITES_PER_POLL {
             if self.written == self.writing.len() {
                 self.writing.clear();
                 self.written = 0;
                 if self.writing.capacity() > KEPT_BYTES_MAX {
                     self.writing = Vec::new();
                 }
-                self.shared.with(|session| session.take_out(&mut self.writing));
+                keeps_pace = self.shared.with(|session| session.take_out(&mut self.writing));
                 if self.writing.is_empty() {
                     return Pin::new(&mut self.io).poll_flush(cx);
                 }
@@ -359,7 +374,8 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 bytes => self.written += bytes,
             }
-            if self.written == self.writing.len() && self.written >= LARGE_WRITE_BYTES {
+            let has_sent_much = self.written == self.writing.len() && self.written >= LARGE_WRITE_BYTES;
+            if !keeps_pace && (has_sent_much || writes >= IO_CALLS_PER_POLL) {
                 break;
             }
         }

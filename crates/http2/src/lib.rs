@@ -66,4 +66,4 @@ pub use client::{Allowance, CallError, Client, EncodedHead, NARROW_WINDOW_BYTES,
 pub use connection::{Call, Ended, Handler, Request, serve};
 pub use frame::PREFACE;
 pub use rules::Rules;
-pub use stream::{Answer, BrokenOff, Incoming};
+pub use stream::{Answer, BrokenOff, Incoming, KeepPace};

@@ -85,6 +85,8 @@ struct Stream {
     credit: i64,
     /// Whether the stream is queued in [`Session::ready`].
     is_queued: bool,
+    /// See [`KeepPace`](crate::KeepPace).
+    keeps_pace: bool,
     writer: Option<Waker>,
     /// Aborts the handler's future.
     work: Option<AbortHandle>,
@@ -155,6 +157,8 @@ pub(crate) struct Session {
     pub(crate) own_header_names: &'static [HeaderName],
     /// Encoded frames that wait to be written to the client.
     out: Vec<u8>,
+    /// The bytes of `out` that are data of streams with [`Stream::keeps_pace`].
+    paced_bytes: usize,
     encoder: Encoder,
     /// The send window of the connection. The next field is the initial send window of a stream.
     credit: i64,
@@ -197,6 +201,7 @@ impl Session {
             own_header_names: &[],
             arrivals: Arrivals::default(),
             out,
+            paced_bytes: 0,
             encoder: Encoder::default(),
             credit: INITIAL_WINDOW_BYTES.into(),
             initial_window: INITIAL_WINDOW_BYTES.into(),

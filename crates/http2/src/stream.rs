@@ -103,6 +103,11 @@ impl Drop for Incoming {
     }
 }
 
+/// A response extension: the body follows a live source, and falls ever further behind it unless it is sent as fast as it arrives.
+/// Its connection gets longer turns on the runtime than one that sends a finite response.
+#[derive(Clone, Copy, Debug)]
+pub struct KeepPace;
+
 /// The sender for one request's response. If it is dropped before the response ends, the stream is reset with
 /// INTERNAL_ERROR.
 #[derive(Debug)]
@@ -132,7 +137,12 @@ impl Answer {
         let mut body = pin!({
             // Drop the response headers once they are sent, because a streaming response may last for days.
             let (head, body) = response.into_parts();
-            shared.with(|session| session.send_head(id, head.status, &head.headers, body.is_end_stream()));
+            shared.with(|session| {
+                if head.extensions.get::<KeepPace>().is_some() {
+                    session.keep_pace(id);
+                }
+                session.send_head(id, head.status, &head.headers, body.is_end_stream());
+            });
             body
         });
         while poll_fn(|cx| shared.with(|session| session.poll_sent(id, cx))).await {

@@ -19,9 +19,8 @@ use rustls::{Error, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The bounds of one read from the socket. Within them it has the size of the caller's buffer.
-const READ_BYTES_MIN: usize = 4 << 10;
-const READ_BYTES_MAX: usize = 32 << 10;
+/// The size of one read from the socket, even if the caller's buffer is smaller: a copy costs less than another system call.
+const READ_BYTES: usize = 32 << 10;
 /// The most plaintext that one write encrypts.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 /// The limit on received bytes that form no complete record or handshake message. Such a message has at most 64 KiB.
@@ -123,9 +122,8 @@ impl ServerStream {
 
     /// Reads from the socket once.
     fn poll_receive(&mut self, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut buffer = [MaybeUninit::uninit(); READ_BYTES_MAX];
-        let mut buffer =
-            ReadBuf::uninit(&mut buffer[..out.remaining().clamp(READ_BYTES_MIN, READ_BYTES_MAX)]);
+        let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut buffer);
         ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buffer))?;
         if buffer.filled().is_empty() {
             let reason = "the client closed the connection without TLS close_notify";

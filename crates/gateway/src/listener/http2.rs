@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use http::{HeaderName, HeaderValue, Request, Response};
-use pontoon_http2::{Answer, Budget, Call, Handler, Rules};
+use pontoon_http2::{Answer, Budget, Call, Handler, KeepPace, Rules};
 use pontoon_kv::StreamAbort;
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
@@ -216,7 +216,11 @@ impl Handler for Client {
                 dismissal.shed();
             }
             dismissal.observe(head.request().headers(), &response);
-            let response = if head.is_resumable { dismissal.end_with_connection(response) } else { response };
+            let mut response =
+                if head.is_resumable { dismissal.end_with_connection(response) } else { response };
+            if head.is_resumable {
+                response.extensions_mut().insert(KeepPace);
+            }
             Some(answer.send(response).boxed())
         };
         let finish = |sending: Option<_>| OptionFuture::from(sending).map(drop);

@@ -1,6 +1,6 @@
 //! The receive window of one response, and the memory of its unread bytes. Pure.
 //!
-//! A response starts with a narrow window, so a call that nobody reads holds little. The window widens while its [`Allowance`] has
+//! A response starts with a narrow window, so an unread call holds little memory. The window widens while its [`Allowance`] has
 //! memory to spare.
 
 use std::fmt;

@@ -335,6 +335,7 @@ impl Stream {
             pending: Bytes::new(),
             credit: 0,
             is_queued: false,
+            keeps_pace: false,
             writer: None,
             work: None,
         }

@@ -17,17 +17,35 @@ pub(super) const BATCH_BYTES: usize = 128 << 10;
 /// could add a response to it.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
+/// The connection waits for other tasks' frames only while its output is below this size, which is one TLS record.
+const LINGER_BYTES_MAX: usize = 16 << 10;
+
 impl Session {
+    /// Returns whether the pending output is small, and open streams may add to it.
+    pub(crate) fn expects_more_output(&self) -> bool {
+        (1..LINGER_BYTES_MAX).contains(&self.out.len()) && !self.streams.is_empty()
+    }
+
+    /// Marks a stream's response as one that must [keep pace](crate::KeepPace).
+    pub(crate) fn keep_pace(&mut self, id: u32) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.keeps_pace = true;
+        }
+    }
+
     pub(crate) fn is_output_full(&self) -> bool {
         self.out.len() >= OUTPUT_BYTES_MAX
     }
 
-    /// Takes the pending output by swapping it with the buffer `empty`.
-    pub(crate) fn take_out(&mut self, empty: &mut Vec<u8>) {
+    /// Takes the pending output by swapping it with the buffer `empty`. Returns whether most of its data must
+    /// [keep pace](crate::KeepPace).
+    pub(crate) fn take_out(&mut self, empty: &mut Vec<u8>) -> bool {
+        let keeps_pace = 2 * std::mem::take(&mut self.paced_bytes) > self.out.len();
         std::mem::swap(&mut self.out, empty);
         self.writing_bytes = empty.len();
         self.shrink_charge();
         self.fill();
+        keeps_pace
     }
 
     pub(crate) fn send_head(&mut self, id: u32, status: StatusCode, headers: &HeaderMap, is_all: bool) {
@@ -164,6 +182,7 @@ impl Session {
             let bytes = stream.pending.len().min(credit).min(PAYLOAD_BYTES_MAX);
             frame::put(&mut self.out, frame::DATA, 0, id, &stream.pending[..bytes]);
             stream.pending.advance(bytes);
+            self.paced_bytes += if stream.keeps_pace { bytes } else { 0 };
             stream.credit -= bytes as i64;
             self.credit -= bytes as i64;
             self.pings.answered = true;

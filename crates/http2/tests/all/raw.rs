@@ -64,16 +64,27 @@ impl Client {
     }
 }
 
-#[tokio::test]
-async fn a_long_response_lets_the_runtime_poll_other_sockets() {
-    let mut client = Client::new(4 << 20).await;
+/// Returns the bytes that the server sends for a request before the runtime polls another socket.
+async fn bytes_in_one_turn(path: &str) -> usize {
+    let mut client = Client::new(16 << 20).await;
     let windows = [frame(SETTINGS, 0, 0, &[0, 4, 1, 0, 0, 0]), frame(WINDOW_UPDATE, 0, 0, &[1, 0, 0, 0])];
-    client.socket.write_all(&[windows.concat(), request(1, "/long")].concat()).await.unwrap();
+    client.socket.write_all(&[windows.concat(), request(1, path)].concat()).await.unwrap();
     // The other end is closed, so this socket is readable as soon as the runtime polls it.
     let (other, _) = tokio::net::UnixStream::pair().unwrap();
     other.readable().await.unwrap();
-    let sent = client.socket.read(&mut vec![0; 2 << 20]).await.unwrap();
+    client.socket.read(&mut vec![0; 16 << 20]).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_long_response_lets_the_runtime_poll_other_sockets() {
+    let sent = bytes_in_one_turn("/long").await;
     assert!((64 << 10..512 << 10).contains(&sent), "{sent} bytes of 1 MiB came first");
+}
+
+#[tokio::test]
+async fn a_response_that_must_keep_pace_gets_a_longer_turn() {
+    let sent = bytes_in_one_turn("/live").await;
+    assert!((1 << 20..4 << 20).contains(&sent), "{sent} bytes of 8 MiB came first");
 }
 
 #[tokio::test(start_paused = true)]

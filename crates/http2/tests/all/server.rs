@@ -64,6 +64,11 @@ impl Handler for ByPath {
                 "/wait" => std::future::pending().await,
                 "/early" => answer.send(Response::new(Empty::new())).await,
                 "/long" => answer.send(Response::new(Full::new(Bytes::from(vec![7; 1 << 20])))).await,
+                "/live" => {
+                    let mut response = Response::new(Full::new(Bytes::from(vec![7; 8 << 20])));
+                    response.extensions_mut().insert(pontoon_http2::KeepPace);
+                    answer.send(response).await;
+                }
                 "/grpc" => {
                     if let Err(answer) = answer.succeed(MESSAGE) {
                         answer.send(Response::new(Full::new(Bytes::from(MESSAGE)))).await;

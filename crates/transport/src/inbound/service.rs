@@ -32,6 +32,9 @@ pub fn incoming(listener: TcpListener) -> TcpIncoming {
     TcpIncoming::from(listener).with_nodelay(Some(true))
 }
 
+/// The largest HTTP/2 frame that a peer may send. A sender makes at least one system call for each frame, and the default is 16 KiB.
+const HTTP2_FRAME_BYTES_MAX: u32 = 64 << 10;
+
 /// Returns a gRPC server whose HTTP/2 windows are large enough for the transport's frames, and whose
 /// keep-alive frees the streams of dead peers.
 #[must_use]
@@ -39,6 +42,7 @@ pub fn server_builder() -> Server {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES_MAX)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
         // This limit is generous, because a peer needs only one HTTP/2 stream per connection.

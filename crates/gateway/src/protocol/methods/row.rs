@@ -115,7 +115,7 @@ pub(crate) enum Shape {
     Bidirectional,
 }
 
-/// How far a store updates its registry before it authorizes an operator's call.
+/// The freshness that a store's registry must have before it authorizes an operator's call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CatchUp {
     /// Not at all: the log of the addressed group orders the call with the changes of access.
@@ -126,7 +126,7 @@ pub(crate) enum CatchUp {
     Required,
 }
 
-/// How the fair queue determines the kind and the cost of a call.
+/// The rule by which the fair queue determines the kind and the cost of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Queueing {
     /// By the `RangeRequest`.
@@ -149,7 +149,7 @@ pub(crate) enum Repeat {
     IfReadOnly,
 }
 
-/// How a store continues a call at another replica (`forward/resume.rs`).
+/// The way in which a store continues a call at another replica (`forward/resume.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resume {
     Watch,
@@ -158,7 +158,7 @@ pub(crate) enum Resume {
     Observe,
 }
 
-/// How a call counts in its keyspace's outcomes and in the store's latencies.
+/// The way in which a call counts in its keyspace's outcomes and in the store's latencies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Metric {
     Read,
