@@ -322,6 +322,12 @@ impl<L: LogView> Group<L> {
         self.raft.appends_are_heartbeats = true;
     }
 
+    /// Lets this leader confirm reads that follow each other closely with only the followers that responded first to the
+    /// previous one. If they take 2 ms longer than twice that round did, and once in each heartbeat interval, it asks all.
+    pub fn confirm_reads_with_quickest(&mut self) {
+        self.raft.asks_quickest = true;
+    }
+
     /// Until the time `until`, this leader sends the follower on `store` no message that only reports a new commit index.
     /// The next append or heartbeat reports it instead. Call this while no client of that store waits for entries.
     ///

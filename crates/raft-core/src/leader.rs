@@ -316,7 +316,7 @@ impl Raft {
             return None;
         }
         let transfer = leader.transfer.map_or(u64::MAX, |transfer| transfer.deadline);
-        Some(leader.heartbeat_due.min(transfer))
+        Some(leader.heartbeat_due.min(transfer).min(leader.reads.hedge_at.unwrap_or(u64::MAX)))
     }
 
     pub(crate) fn tick_leader(&mut self, reaches: &dyn Fn(StoreId) -> bool) {
@@ -325,10 +325,16 @@ impl Raft {
         if leader.transfer.is_some_and(|transfer| now >= transfer.deadline) {
             leader.transfer = None;
         }
+        let is_hedge_due = leader.reads.hedge_at.take_if(|at| now >= *at).is_some();
         if now < leader.heartbeat_due {
+            if is_hedge_due {
+                self.broadcast_heartbeat();
+            }
             return;
         }
         leader.heartbeat_due = next;
+        // The next read asks all followers, in case another one has become quicker.
+        leader.reads.quickest = None;
         if self.config.check_quorum && !self.has_quorum_contact() {
             // No quorum has responded, so step down: another leader may exist, and this one cannot commit
             // (thesis 6.2). Then campaign immediately, as Open vSwitch's ovsdb does. With pre-vote that is
@@ -344,6 +350,10 @@ impl Raft {
                 self.start_election(Cause::Timeout);
             }
             return;
+        }
+        if self.should_renew_term() {
+            self.become_follower(self.term(), None);
+            return self.start_election(Cause::Leader);
         }
         if let RoleState::Leader(leader) = &mut self.role {
             // Retry pending membership changes: they may be waiting for a voter to become reachable.
@@ -417,6 +427,11 @@ impl Raft {
 
     /// Sends a heartbeat round, which asserts leadership, carries the commit index and confirms pending reads.
     pub(crate) fn broadcast_heartbeat(&mut self) {
+        self.heartbeat_round(&|_| true);
+    }
+
+    /// Sends a heartbeat round to the followers that `is_asked` selects.
+    pub(crate) fn heartbeat_round(&mut self, is_asked: &dyn Fn(&ReplicaId) -> bool) {
         let now = self.now;
         let commit = self.log.commit();
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -426,16 +441,17 @@ impl Raft {
             leader.reads.join(round, commit, now);
         }
         self.lease_round(round);
-        self.send_heartbeats(round);
+        self.send_heartbeats(round, is_asked);
         self.confirm_reads();
     }
 
-    fn send_heartbeats(&mut self, round: u64) {
+    fn send_heartbeats(&mut self, round: u64, is_asked: &dyn Fn(&ReplicaId) -> bool) {
         let RoleState::Leader(leader) = &self.role else { return };
         let commit = self.log.commit();
         let heartbeats: Vec<_> = leader
             .followers
             .iter()
+            .filter(|(id, _)| is_asked(id))
             .map(|(id, p)| {
                 (*id, Heartbeat { leader_commit: commit.min(p.match_index), round, quiesce: false })
             })

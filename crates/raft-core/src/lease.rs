@@ -19,12 +19,13 @@
 //!
 //! **Short leases** (`Group::enable_short_leases`) suppress votes for the minimum election timeout instead of T, and the
 //! lease lasts half of that. So election timeouts may differ, one clock may run twice as fast as another, and failover
-//! is barely delayed. Under load, the first read that finds the lease expired renews it.
+//! is barely delayed. Under load, the first read that finds the lease expired renews it. A leader that relies on short leases,
+//! and whose transfer has failed, has itself elected again: the next term voids its TimeoutNow, so it can use a lease again.
 
 use std::collections::VecDeque;
 
 use crate::config::ELECTION_TIMER_MS_MIN;
-use crate::quorum::joint;
+use crate::quorum::{VoteResult, joint};
 use crate::raft::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
 
@@ -134,6 +135,25 @@ impl Raft {
         if let Some((_, at)) = leader.lease.rounds.iter().find(|(number, _)| *number == round) {
             progress.lease_from = progress.lease_from.max(*at);
         }
+    }
+
+    /// Whether this leader needs a new term to use its short lease again, and can expect to win it at once: a quorum has
+    /// responded within the last two heartbeat intervals.
+    pub(crate) fn should_renew_term(&self) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        let relies =
+            self.has_short_leases && self.leases().is_some_and(|margin| margin < VOTE_SUPPRESSION_MS);
+        let is_ready = |voter: ReplicaId| {
+            let is_recent = |at: u64| self.now <= at.saturating_add(2 * self.heartbeat_ms());
+            let follower = leader.followers.get(&voter).filter(|p| p.doubt.is_none());
+            Some(voter == self.id() || follower.is_some_and(|p| p.heard_at.is_some_and(is_recent)))
+        };
+        relies
+            && leader.lease.given_up
+            && leader.transfer.is_none()
+            && !leader.resigns
+            && leader.changes.is_empty()
+            && joint::vote(self.log.configuration(), is_ready) == VoteResult::Won
     }
 
     /// Whether this leader holds a valid lease, and may serve a read without a round trip.

@@ -86,6 +86,8 @@ pub(crate) struct Raft {
     pub(crate) has_short_leases: bool,
     /// See [`Group::count_appends_as_heartbeats`](crate::Group::count_appends_as_heartbeats).
     pub(crate) appends_are_heartbeats: bool,
+    /// See [`Group::confirm_reads_with_quickest`](crate::Group::confirm_reads_with_quickest).
+    pub(crate) asks_quickest: bool,
     /// The remaining flow-control credit per peer, in bytes of entries. A peer without an entry is unlimited.
     pub(crate) credits: ByReplica<u64>,
     /// Membership changes that finished since the last `Ready`.
@@ -127,6 +129,7 @@ impl Raft {
             bound_since: config.lease_margin_ms.map(|_| now),
             has_short_leases: false,
             appends_are_heartbeats: false,
+            asks_quickest: false,
             credits: ByReplica::default(),
             server_changes: Vec::new(),
             failed: false,

@@ -4,6 +4,9 @@
 //! A follower's ReadIndex request is itself such a confirmation: it carries the leader's term, so the follower had not
 //! voted in a later term when it sent the request. If the leader and that follower form a quorum, as with three voters,
 //! the leader responds immediately.
+//!
+//! With [`Group::confirm_reads_with_quickest`](crate::Group::confirm_reads_with_quickest), a round goes only to the followers
+//! that confirmed the previous one. If they are late, the leader asks all followers (a hedged request).
 
 use std::collections::VecDeque;
 
@@ -24,6 +27,9 @@ const REMOTE_READS_MAX: usize = 4096;
 /// which the fast path sends in an append. Above this limit, that append would queue behind too much data, so
 /// the leader uses a heartbeat round instead.
 const FAST_PATH_INFLIGHT_BYTES_MAX: u64 = 128 << 10;
+
+/// A round that went to some followers is sent to all after this many milliseconds, plus twice the previous round's duration.
+const HEDGE_DELAY_MS: u64 = 2;
 
 /// A pending read at the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +58,17 @@ pub(crate) struct LeaderReads {
     waiting: Vec<Waiting>,
     /// Heartbeat rounds with reads that a quorum has not yet acknowledged, oldest first.
     rounds: VecDeque<Round>,
+    /// The last round that confirmed reads since the last periodic heartbeat.
+    pub(crate) quickest: Option<Quickest>,
+    /// The time at which the pending round is sent to all followers, if it has gone only to the quickest.
+    pub(crate) hedge_at: Option<u64>,
+}
+
+/// The followers whose acknowledgements completed a heartbeat round.
+#[derive(Clone, Debug)]
+pub(crate) struct Quickest {
+    followers: Vec<ReplicaId>,
+    duration_ms: u64,
 }
 
 impl LeaderReads {
@@ -81,6 +98,7 @@ impl LeaderReads {
     /// Fails the leader's pending reads. Adds local reads to `outcomes`, and returns the followers' ReadIndex
     /// requests for the caller to reject.
     pub(crate) fn fail(&mut self, outcomes: &mut Vec<ReadOutcome>) -> Vec<(ReplicaId, u64)> {
+        (self.quickest, self.hedge_at) = (None, None);
         let rounds = std::mem::take(&mut self.rounds);
         let waiting = std::mem::take(&mut self.waiting);
         let mut remote = Vec::new();
@@ -232,8 +250,26 @@ impl Raft {
         }
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.commits(self.log.commit()) && leader.reads.should_start(self.now, retransmit) {
-            self.broadcast_heartbeat();
+            match self.take_quickest() {
+                Some(quickest) => self.heartbeat_round(&|follower| quickest.contains(follower)),
+                None => self.broadcast_heartbeat(),
+            }
         }
+    }
+
+    /// Returns the followers to which the round for the waiting reads may be limited, and schedules its hedge. A follower's
+    /// read needs all of them, because the heartbeat also brings that follower the commit index.
+    fn take_quickest(&mut self) -> Option<Vec<ReplicaId>> {
+        let (own, now) = (self.id(), self.now);
+        let RoleState::Leader(leader) = &mut self.role else { return None };
+        let reads = &mut leader.reads;
+        let Quickest { followers, duration_ms } = reads.quickest.take()?;
+        let is_asked = |voter: ReplicaId| Some(voter == own || followers.contains(&voter));
+        let suffices = joint::vote(self.log.configuration(), is_asked) == VoteResult::Won;
+        (suffices && reads.waiting.iter().all(|read| read.from.is_none())).then(|| {
+            reads.hedge_at = Some(now.saturating_add(HEDGE_DELAY_MS + 2 * duration_ms));
+            followers
+        })
     }
 
     /// Completes the waiting reads with the local commit index. The lease guarantees that no other leader has committed
@@ -273,6 +309,13 @@ impl Raft {
         let mut remote = Vec::new();
         while leader.reads.rounds.front().is_some_and(|round| round.round <= confirmed) {
             let Some(round) = leader.reads.rounds.pop_front() else { break };
+            if self.asks_quickest && leader.reads.rounds.is_empty() {
+                let acknowledged = leader.followers.iter().filter(|(_, p)| p.acked_round >= confirmed);
+                let (followers, duration_ms) =
+                    (acknowledged.map(|(id, _)| *id).collect(), self.now.saturating_sub(round.started_at));
+                (leader.reads.quickest, leader.reads.hedge_at) =
+                    (Some(Quickest { followers, duration_ms }), None);
+            }
             for read in round.reads {
                 match read.from {
                     None => self.reads.push(ReadOutcome { context: read.context, index: Some(round.index) }),

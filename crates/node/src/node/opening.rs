@@ -298,6 +298,7 @@ impl Node {
         core.ignore_overwritten();
         core.set_election_offset(group.0);
         core.count_appends_as_heartbeats();
+        core.confirm_reads_with_quickest();
         if lost {
             if core.configuration().members().len() < 2 {
                 let source = MachineError::new(ONLY_REPLICA);

@@ -71,6 +71,7 @@ impl Interpreter {
                 _ if *word == "standin" => self.config.stand_in = true,
                 _ if *word == "brief" => self.promises_briefly = true,
                 _ if *word == "skip" => self.skips_heartbeats = true,
+                _ if *word == "quickest" => self.asks_quickest = true,
                 _ if *word == "align" => self.config.align_heartbeats = true,
                 _ if *word == "nopv" => self.config.pre_vote = false,
                 _ if *word == "nocq" => self.config.check_quorum = false,
@@ -128,6 +129,9 @@ impl Interpreter {
         let group = host.group.insert(Group::new(config, initial, host.log.clone(), now).unwrap());
         if self.skips_heartbeats {
             group.count_appends_as_heartbeats();
+        }
+        if self.asks_quickest {
+            group.confirm_reads_with_quickest();
         }
         if self.promises_briefly {
             group.enable_short_leases(now, true);

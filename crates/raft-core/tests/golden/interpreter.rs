@@ -7,6 +7,7 @@
 //!     nopv | nocq                disable pre-vote | check-quorum
 //!     align                      send heartbeats at multiples of their interval
 //!     skip                       count appends as heartbeats
+//!     quickest                   confirm reads with the quickest followers
 //!     standin                    transfer leadership around a partial partition
 //!     priority=N:P               give replica N the election priority P
 //!     append=BYTES inflight=N window=BYTES uncommitted=BYTES   size limits
@@ -113,6 +114,7 @@ pub(crate) struct Interpreter {
     config: Config,
     promises_briefly: bool,
     skips_heartbeats: bool,
+    asks_quickest: bool,
     now: u64,
     priorities: BTreeMap<u64, u32>,
     waiting: VecDeque<Packet>,

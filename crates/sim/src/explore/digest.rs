@@ -22,8 +22,9 @@ const TIMESTAMP_FIELDS: [&str; 13] = [
     "round_started",
 ];
 /// The Raft core's fields that hold a deadline. They are normalized before a state is hashed.
-const DEADLINE_FIELDS: [&str; 9] = [
+const DEADLINE_FIELDS: [&str; 10] = [
     "commits_deferred_until",
+    "hedge_at",
     "declines_until",
     "election_deadline",
     "heartbeat_due",

@@ -216,6 +216,7 @@ impl Store {
             // These are the heartbeat settings of `pontoon-node`.
             if profile.align_heartbeats && profile.heartbeats_per_timer == 5 {
                 core.count_appends_as_heartbeats();
+                core.confirm_reads_with_quickest();
             }
             if profile.links {
                 core.suspend_elections();
