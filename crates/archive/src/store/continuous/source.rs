@@ -350,12 +350,14 @@ impl Progress {
         self.last.as_ref().map(|last| last.mark.moment)
     }
 
-    /// Whether a full copy would be cheaper to restore than the incremental pieces since the last one.
-    pub(crate) fn wants_full_copy(&self, group: u64) -> bool {
+    /// Whether the incremental pieces outweigh the last full copy, and a new one of `size_bytes` would at least halve the cost of a
+    /// restore. It does not while a group only grows.
+    pub(crate) fn wants_full_copy(&self, group: u64, size_bytes: impl FnOnce() -> u64) -> bool {
         let Range { start, end } = FULL_COPY_COST_BYTES_MIN;
         // Fibonacci hashing spreads consecutive ids evenly.
         let offset = (u128::from(group.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(end - start)) >> 64;
         self.cost_bytes > self.full_copy.1.max(start + offset as u64)
+            && self.cost_bytes.saturating_add(self.full_copy.1) / 2 >= size_bytes()
     }
 
     /// Updates the group's progress after a successful upload of `piece`, a full or incremental backup.
@@ -394,7 +396,8 @@ mod tests {
     fn groups_that_write_at_the_same_rate_get_their_full_copies_at_different_times() {
         const UPLOAD_COST_BYTES: u64 = PIECE_COST_BYTES + 2048;
         let wants = |uploads: u64, group| {
-            Progress { cost_bytes: uploads * UPLOAD_COST_BYTES, ..Progress::default() }.wants_full_copy(group)
+            Progress { cost_bytes: uploads * UPLOAD_COST_BYTES, ..Progress::default() }
+                .wants_full_copy(group, || 1 << 20)
         };
         let due = |uploads| (1..=1000).filter(|group| wants(uploads, *group)).count();
         assert_eq!((due(500), due(860)), (0, 1000));
@@ -404,7 +407,17 @@ mod tests {
     #[test]
     fn a_large_group_gets_a_full_copy_when_its_changes_outweigh_the_last_one() {
         let full_copy = (Moment::default(), 100 << 20);
-        let wants = |cost_bytes| Progress { full_copy, cost_bytes, ..Progress::default() }.wants_full_copy(7);
+        let wants = |cost_bytes| {
+            Progress { full_copy, cost_bytes, ..Progress::default() }.wants_full_copy(7, || 100 << 20)
+        };
         assert_eq!([100 << 20, (100 << 20) + 1].map(wants), [false, true]);
+    }
+
+    #[test]
+    fn a_group_that_only_grows_gets_no_full_copy_until_it_is_compacted() {
+        let progress =
+            Progress { full_copy: (Moment::default(), 1000), cost_bytes: 1 << 30, ..Progress::default() };
+        assert!(!progress.wants_full_copy(7, || 1 << 30));
+        assert!(progress.wants_full_copy(7, || 1 << 29));
     }
 }

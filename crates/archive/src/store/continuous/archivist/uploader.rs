@@ -300,7 +300,9 @@ impl<'a> Uploader<'a> {
             let rebase = match group.is_aged {
                 _ if group.is_copying => None,
                 true => Some(Rebase::Age).filter(|_| !self.is_cold_in_flight),
-                false => Some(Rebase::Cost).filter(|_| progress.wants_full_copy(id.0)),
+                false => {
+                    Some(Rebase::Cost).filter(|_| progress.wants_full_copy(id.0, || source.size_bytes()))
+                }
             };
             let timeline = group.timeline.samples().to_vec();
             let header = Header { timeline, is_first: progress.is_new, ..Header::default() };
