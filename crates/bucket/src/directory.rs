@@ -7,7 +7,8 @@
 use std::fmt;
 use std::fs::{self, File, ReadDir};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
@@ -114,7 +115,13 @@ struct Staged {
 
 impl Staged {
     fn append(&mut self, payload: &PutPayload) -> Result<()> {
-        payload.iter().try_for_each(|bytes| self.file.write_all(bytes)).map_err(failed)
+        let offset = self.file.stream_position().map_err(failed)?;
+        payload.iter().try_for_each(|bytes| self.file.write_all(bytes)).map_err(failed)?;
+        // One sync of gigabytes at the end would stall the log of a store on the same disk.
+        if let Some(len) = NonZeroU64::new(payload.content_length() as u64) {
+            pontoon_platform::internal::start_writeback(&self.file, offset, len);
+        }
+        Ok(())
     }
 }
 

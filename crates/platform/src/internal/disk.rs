@@ -1,4 +1,4 @@
-//! What the log store and the key-value engine share about their disks: free space, and reads of damaged files.
+//! Disk functions of both the log store and the key-value engine: free space, and reads of damaged files.
 
 mod space;
 mod syndrome;
