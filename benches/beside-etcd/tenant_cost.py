@@ -11,6 +11,7 @@ import tempfile
 import time
 
 import servers
+from launcher import run
 
 SAMPLE = 100
 CONCURRENT_COMMANDS = 8
@@ -25,7 +26,7 @@ def main() -> None:
     with cluster as stores, tempfile.TemporaryDirectory() as directory:
 
         def add(tenant: int) -> None:
-            stores.run("keyspace", "credentials", f"t{tenant}", "--create", f"--out-dir={directory}/{tenant}")
+            run(*stores.command(stores.clients, "keyspace", "credentials", f"t{tenant}", "--create", f"--out-dir={directory}/{tenant}"))
 
         print("| tenants | time, ms | CPU time of the stores, ms | written by the stores, kB |\n|--:|--:|--:|--:|")
         added = 0

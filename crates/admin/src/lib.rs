@@ -329,7 +329,7 @@ impl Admin for AdminService {
         &self,
         request: Request<api::ListStoresRequest>,
     ) -> Result<Response<api::ListStoresResponse>, Status> {
-        let api::ClusterStatus { cluster, mut stores, .. } = self.cluster_status(&Positions::new());
+        let (cluster, mut stores) = (self.store.header.cluster, self.list_of_stores());
         if Caller::is_owner(request.extensions()) {
             stores = stores.into_iter().map(owners::store).collect();
         }

@@ -66,9 +66,6 @@ impl AdminService {
     /// Describes the cluster, given the positions of the groups on other stores.
     pub(super) fn cluster_status(&self, remote: &Positions) -> api::ClusterStatus {
         let registry = self.registry();
-        let links = self.store.node.transport().links();
-        let (reached, leads) =
-            (observed(&self.store.node).alive, pontoon_node::internal::reported_leads(&links));
         let mut groups = Vec::new();
         for record in registry.all_groups() {
             let replicas = record.replicas.iter().map(|r| r.store).collect();
@@ -86,6 +83,43 @@ impl AdminService {
                 applied,
             });
         }
+        let stores = self
+            .store_summaries(&registry, |store| groups.iter().filter(|g| g.leader == Some(store)).count());
+        // Soft-deleted groups count towards the stores' replicas above, but are not listed because they serve no requests.
+        groups.retain(|g| registry.groups.get(&g.group_id).is_none_or(|group| group.retired.is_none()));
+        let connections = self.connections();
+        let flow = Some(self.flow());
+        let leftovers = self.leftovers(&registry);
+        let troubles = self.troubles(&registry);
+        api::ClusterStatus {
+            cluster: self.store.header.cluster,
+            stores,
+            groups,
+            connections,
+            flow,
+            leftovers,
+            troubles,
+        }
+    }
+
+    /// Describes the stores, at a cost that does not depend on the number of groups.
+    pub(super) fn list_of_stores(&self) -> Vec<api::StoreSummary> {
+        let known = self.store.node.leaders();
+        self.store_summaries(&self.registry(), |store| known.get(&StoreId(store)).copied().unwrap_or(0))
+    }
+
+    /// `known_leads` returns the number of groups whose leader this store knows to be on another, or on itself.
+    fn store_summaries(
+        &self,
+        registry: &Registry,
+        known_leads: impl Fn(u64) -> usize,
+    ) -> Vec<api::StoreSummary> {
+        let links = self.store.node.transport().links();
+        let (reached, leads) =
+            (observed(&self.store.node).alive, pontoon_node::internal::reported_leads(&links));
+        let meta_replicas_on = |store| {
+            registry.meta.iter().flat_map(|meta| &meta.replicas).filter(|it| it.store == store).count()
+        };
         let mut refused = self.store.node.refused_stores();
         let mut stores: Vec<_> = registry
             .stores
@@ -103,10 +137,10 @@ impl AdminService {
                 .into(),
                 // Count the groups that `store` leads. Some leaders may be unknown here, so this store
                 // takes the count that `store` reported if that is higher.
-                leaders: groups.iter().filter(|g| g.leader == Some(store.store)).count().max(
+                leaders: known_leads(store.store).max(
                     leads.get(&store.store).copied().filter(|_| reached.contains(&store.store)).unwrap_or(0),
                 ) as u64,
-                replicas: groups.iter().filter(|g| g.replicas.contains(&store.store)).count() as u64,
+                replicas: (registry.replicas_on(store.store) + meta_replicas_on(store.store)) as u64,
                 alive: reached.contains(&store.store),
                 fenced,
                 zone: registry.sites.zone(store.store).to_owned(),
@@ -114,21 +148,7 @@ impl AdminService {
             })
             .collect();
         stores.sort_by(|a, b| a.name.cmp(&b.name));
-        // Soft-deleted groups count towards the stores' replicas above, but are not listed because they serve no requests.
-        groups.retain(|g| registry.groups.get(&g.group_id).is_none_or(|group| group.retired.is_none()));
-        let connections = self.connections();
-        let flow = Some(self.flow());
-        let leftovers = self.leftovers(&registry);
-        let troubles = self.troubles(&registry);
-        api::ClusterStatus {
-            cluster: self.store.header.cluster,
-            stores,
-            groups,
-            connections,
-            flow,
-            leftovers,
-            troubles,
-        }
+        stores
     }
 
     /// Returns this store's health warnings.
