@@ -235,11 +235,11 @@ impl Leases {
         self.granted.is_empty()
     }
 
-    /// The ids of all leases, in order.
+    /// The ids of all leases, sorted by expiry as in etcd.
     pub(crate) fn ids(&self) -> Vec<i64> {
-        let mut ids: Vec<i64> = self.granted.keys().copied().collect();
-        ids.sort_unstable();
-        ids
+        let mut leases: Vec<_> = self.granted.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
+        leases.sort_unstable();
+        leases.into_iter().map(|(_, id)| id).collect()
     }
 
     /// Records that this store leads in `term`, and returns whether it may act on the deadlines. It may not before it has

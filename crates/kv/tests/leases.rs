@@ -82,9 +82,7 @@ async fn leases_are_granted_listed_and_revoked_as_in_etcd() {
     // A short TTL is raised to the minimum that outlasts an election. With an id of zero, the server chooses one.
     let chosen = client.grant(0, 0).await.unwrap();
     assert!(chosen.id > 0 && chosen.ttl == 2, "{chosen:?}");
-    let mut expected = vec![7, chosen.id];
-    expected.sort_unstable();
-    assert_eq!(client.ids().await, expected);
+    assert_eq!(client.ids().await, [chosen.id, 7], "the lease that expires first is listed first");
 
     client.put("a", 7).await;
     client.put("b", 7).await;

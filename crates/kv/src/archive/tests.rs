@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -85,7 +86,7 @@ fn put(n: i64, lease: i64) -> Command {
 fn assert_same(restored: &KeyspaceMachine, shipped: &KeyspaceMachine) {
     let (new, old) = (restored.keyspace(), shipped.keyspace());
     assert_eq!(new.hash_kv(0).unwrap(), old.hash_kv(0).unwrap());
-    assert_eq!(new.leases().ids(), old.leases().ids());
+    assert_eq!(BTreeSet::from_iter(new.leases().ids()), BTreeSet::from_iter(old.leases().ids()));
     for id in old.leases().ids() {
         let keys = |machine: &KeyspaceMachine| {
             let keyspace = machine.keyspace();
@@ -199,7 +200,7 @@ fn a_key_keeps_a_lease_that_ended_later_in_the_same_piece() {
     for (id, key) in [(7, "k1"), (8, "k2")] {
         assert_eq!(keyspace.keys_of_lease(id, &mut keyspace.answers().meter()).unwrap(), [key]);
     }
-    assert_eq!(keyspace.leases().ids(), [7, 8]);
+    assert_eq!(BTreeSet::from_iter(keyspace.leases().ids()), [7, 8].into());
 }
 
 #[test]

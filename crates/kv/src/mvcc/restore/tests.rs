@@ -461,7 +461,7 @@ fn an_import_applies_each_live_change_of_its_source_once() {
     let (new, old) = (copy.keyspace(), source.keyspace());
     assert_eq!((new.revision(), new.hash_kv(0).unwrap()), (24, old.hash_kv(0).unwrap()));
     assert_eq!(everything(&copy, 0), everything(&source, 0));
-    assert_eq!(new.leases().ids(), [8, 9]);
+    assert_eq!(std::collections::BTreeSet::from_iter(new.leases().ids()), [8, 9].into());
     let left =
         |id| new.leases().time_to_live(id, pontoon_platform::time::Instant::now()).unwrap().1.as_secs();
     assert!(left(8) <= 100, "{} of 600 seconds", left(8));
