@@ -23,6 +23,7 @@ on_both_servers!(
     a_corrupt_chunk_is_rejected,
     every_chunk_is_verified,
     both_sides_abort_a_stalled_stream,
+    only_a_segment_has_a_time_limit,
     a_broken_link_resumes_instead_of_starting_over,
     an_abandoned_partial_snapshot_is_discarded,
     a_retry_replaces_a_half_open_call
@@ -293,6 +294,32 @@ fn both_sides_abort_a_stalled_stream(server: Server) {
         a.host.wait("an end", |log| log.snapshots_sent.len() > before);
         a.host.with(|log| log.snapshots_sent.last().unwrap().2)
     });
+}
+
+fn only_a_segment_has_a_time_limit(server: Server) {
+    let [a, b] = [0xa, 0xb].map(|id| {
+        let mut config = common::config(id);
+        config.limits.snapshot_duration_max = Duration::from_secs(3);
+        Store::with(server, config)
+    });
+    b.knows(&a);
+    a.knows(&b);
+    a.wait_up(b.id);
+    // Each snapshot takes 4 s or more. The first has sixteen segments, and the second one.
+    for (sent, (left, bytes)) in [(64 << 20) / SNAPSHOT_CHUNK_BYTES_MAX, 100]
+        .into_iter()
+        .zip([SNAPSHOT_CHUNK_BYTES_MAX, 10])
+        .enumerate()
+    {
+        let pause = Duration::from_secs(4) / u32::try_from(left).unwrap();
+        let slow = Box::new(FakeSnapshot { left, piece: vec![1; bytes].into(), pause });
+        a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), slow);
+        a.host.wait("the end", |log| log.snapshots_sent.len() > sent);
+    }
+    assert_eq!(
+        a.host.with(|log| log.snapshots_sent.clone()),
+        [(b.id, GroupId(1), true), (b.id, GroupId(1), false)]
+    );
 }
 
 /// A snapshot reader that counts its reads.
