@@ -105,17 +105,23 @@ pub fn in_touch(cluster: &Cluster, asked: usize) -> usize {
     1 + connections.filter(answers).count()
 }
 
-/// Returns the problem with this name, if `status` at the first store reports it.
-pub fn problem(cluster: &Cluster, name: &str) -> Option<Value> {
-    let (_, out, _) = pontoon(cluster, &["status", "--problems", "--output", "json"]);
-    let status: Value = serde_json::from_str(&out).ok()?;
-    status["problems"].as_array()?.iter().find(|problem| problem["name"] == name).cloned()
+/// Returns the problems that `status` reports at the first store, or its error if it prints no report.
+fn problems(cluster: &Cluster) -> Result<Vec<Value>, String> {
+    let (_, out, error) = pontoon(cluster, &["status", "--problems", "--output", "json"]);
+    let status: Value = serde_json::from_str(&out).map_err(|_| error)?;
+    status["problems"].as_array().cloned().ok_or(out)
 }
 
-/// Waits until `status` reports no damaged data.
+/// Returns the problem with this name, if `status` at the first store reports it.
+pub fn problem(cluster: &Cluster, name: &str) -> Option<Value> {
+    problems(cluster).ok()?.into_iter().find(|problem| problem["name"] == name)
+}
+
+/// Waits until `status` prints a report without damaged data.
 pub async fn until_repaired(cluster: &Cluster) {
     retry("the repair", || async {
-        problem(cluster, "data-damaged").map_or(Ok(()), |it| Err(it.to_string()))
+        let damaged = problems(cluster)?.into_iter().find(|problem| problem["name"] == "data-damaged");
+        damaged.map_or(Ok(()), |it| Err(it.to_string()))
     })
     .await;
 }
