@@ -1,5 +1,6 @@
 //! A real Kubernetes control plane on this machine. Its programs and `curl` must be on the PATH.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use tokio::process::{Child, Command};
 
 use crate::cluster::{TAIL_LINES, child_command};
 
+const API_SERVER: &str = "kube-apiserver";
 const TOKEN: &str = "dummy-admin-token";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct ControlPlane {
     dir: PathBuf,
     url: String,
+    api_server_flags: Vec<String>,
     processes: Vec<(&'static str, Child)>,
 }
 
@@ -40,9 +43,23 @@ impl ControlPlane {
              --service-account-issuer=https://kubernetes.default.svc --service-cluster-ip-range=10.96.0.0/16 \
              --token-auth-file=tokens.csv --authorization-mode=RBAC"
         );
-        let mut plane = Self { dir, url: format!("https://127.0.0.1:{port}"), processes: Vec::new() };
-        plane.spawn("kube-apiserver", flags.split(' ').chain(etcd_flags.iter().map(String::as_str)))?;
+        let api_server_flags =
+            flags.split(' ').map(str::to_owned).chain(etcd_flags.iter().cloned()).collect();
+        let mut plane =
+            Self { dir, url: format!("https://127.0.0.1:{port}"), api_server_flags, processes: Vec::new() };
+        plane.spawn_api_server()?;
         Ok(plane)
+    }
+
+    fn spawn_api_server(&mut self) -> anyhow::Result<()> {
+        self.spawn(API_SERVER, self.api_server_flags.clone().iter().map(String::as_str))
+    }
+
+    /// Kills kube-apiserver, and starts it again with the same flags.
+    pub(crate) async fn restart_api_server(&mut self) -> anyhow::Result<()> {
+        let at = self.processes.iter().position(|(program, _)| *program == API_SERVER);
+        self.processes.remove(at.context("kube-apiserver does not run")?).1.kill().await?;
+        self.spawn_api_server()
     }
 
     /// Starts the controller manager and the scheduler. They renew their leases as usual, but outlast a stall of this machine.
@@ -139,6 +156,13 @@ impl ControlPlane {
         let created: serde_json::Value =
             serde_json::from_str(&self.until_success(CONFIG_MAPS, &arguments, timeout).await?)?;
         created["metadata"]["name"].as_str().map(str::to_owned).context("the ConfigMap has no name")
+    }
+
+    /// Returns the names of all ConfigMaps, by a consistent list.
+    pub(crate) async fn config_maps(&mut self, timeout: Duration) -> anyhow::Result<BTreeSet<String>> {
+        let list: serde_json::Value = serde_json::from_str(&self.until_served(CONFIG_MAPS, timeout).await?)?;
+        let items = list["items"].as_array().context("the list has no items")?.iter();
+        Ok(items.filter_map(|item| Some(item["metadata"]["name"].as_str()?.to_owned())).collect())
     }
 
     /// Waits until the watch cache has a ConfigMap.

@@ -13,7 +13,7 @@
 //! | `tenant`, `credentials` | a tenant's state; issuing and rotating its credentials |
 //! | `workload`, `watch` | a tenant's clients |
 //! | `busy`, `api_servers` | a tenant that overloads the stores; tenants with the clients of a control plane |
-//! | `operator`, `restore` | the operator's actions |
+//! | `operator`, `restore`, `logs`, `erasure` | the operator's actions |
 //! | `faults`, `damage` | fault injection, and the checks of `status` and of progress |
 //! | `procedures` | maintenance procedures, each with one store failure |
 //! | `health` | the check that `status` reports failing tenants |
@@ -31,10 +31,12 @@ mod damage;
 mod diagnosis;
 mod distances;
 mod drill;
+mod erasure;
 mod failures;
 mod faults;
 mod health;
 mod history;
+mod logs;
 mod operator;
 mod procedures;
 mod recorder;

@@ -30,6 +30,8 @@ pub(super) struct Context {
     pub(super) bucket_proxy: Proxy,
     /// True from the start of an object storage outage until the continuous backup has caught up.
     pub(super) backup_may_lag: AtomicBool,
+    /// Whether the cluster has the features of the binary under test. In an upgrade test it has them after the finalization.
+    pub(super) is_finalized: AtomicBool,
     /// The flag of `keyspace create` that makes a keyspace private; empty if the stores do that by default.
     pub(super) closed_flag: &'static str,
     /// No fault or operator action starts after this time.

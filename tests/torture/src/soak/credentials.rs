@@ -119,9 +119,7 @@ pub(super) async fn create_tenant(
     value_size: usize,
 ) -> anyhow::Result<Tenant> {
     let (cli, name) = (&context.cli, format!("tenant-{index}"));
-    // An earlier release may lack `keyspace credentials`.
-    let logins = &[Login::Issued, Login::Certificate, Login::Password, Login::Token]
-        [usize::from(!context.stores.binary(0).is_current())..];
+    let logins = [Login::Issued, Login::Certificate, Login::Password, Login::Token];
     let login = logins[index % logins.len()];
     let common_name = format!("{name}.0");
     let has_users = matches!(login, Login::Certificate | Login::Password);

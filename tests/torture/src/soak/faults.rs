@@ -167,7 +167,7 @@ async fn hold(context: &Context, names: &[&str], store: usize, extra: Duration) 
 pub(super) struct Schedule<'a> {
     pub(super) faults: &'a [Fault],
     /// The binary under test. If the stores run an older one, one store is upgraded to this one after each
-    /// fault.
+    /// fault, and the upgrade is finalized after the last.
     pub(super) binary: &'a Binary,
     /// From this time on, no fault restarts the first store, so that its process runs long enough for a
     /// resource leak to show.
@@ -219,6 +219,9 @@ async fn upgrade(context: &Context, store: usize, binary: &Binary) -> anyhow::Re
     context.recorder.span(false, format!("upgrade {}", name(store)), work).await?;
     if store == STORES - 1 {
         lock(&context.cli.program).clone_from(&binary.path);
+        let finalize = context.cli.run_until_success("upgrade finalize");
+        context.recorder.span(false, "finalize the upgrade".to_owned(), finalize).await?;
+        context.is_finalized.store(binary.is_current(), Ordering::Relaxed);
     }
     context.recorder.count(Check::Operations);
     Ok(())

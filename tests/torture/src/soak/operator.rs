@@ -11,6 +11,8 @@ use pontoon_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use super::cli::items;
 use super::context::{Context, shuffled};
 use super::credentials::{admin, rotate};
+use super::erasure::erase;
+use super::logs::Ledger;
 use super::recorder::{Check, lock, retry};
 use super::restore::{from_one_off_backup, from_random_point};
 use super::stores::{STORES, name};
@@ -33,6 +35,10 @@ pub(super) enum Action {
     Restore,
     /// Rotate a tenant's certificate, password or token.
     Rotate,
+    /// Append to a replicated log, trim it and read it.
+    Log,
+    /// Create a keyspace, and erase it from the stores and the backup. Needs the current cluster version.
+    Erase,
 }
 
 /// Performs actions one after another until the run is over. `rate` is each tenant's rate of key requests.
@@ -42,15 +48,20 @@ pub(super) async fn operate(
     rate: u32,
     seed: u64,
 ) -> anyhow::Result<()> {
-    let mut random = SplitMix64::new(seed, 1);
+    let (mut random, mut ledger) = (SplitMix64::new(seed, 1), Ledger::default());
     for (count, action) in (1..).zip(shuffled(actions, SplitMix64::new(seed, 2))) {
         context.pause(random.millis(1_000, 3_000)).await;
         if context.is_over() {
             break;
         }
+        if action == Action::Erase && !context.is_finalized.load(Ordering::Relaxed) {
+            continue;
+        }
         let tenant = context.random_tenant(&mut random);
         let text = match action {
             Action::Create => "create a keyspace".to_owned(),
+            Action::Log => "use a log".to_owned(),
+            Action::Erase => "erase a tenant".to_owned(),
             _ => format!("{action:?} {}", tenant.name).to_lowercase(),
         };
         let work = async {
@@ -62,6 +73,8 @@ pub(super) async fn operate(
                 Action::Backup => from_one_off_backup(context, tenant).await,
                 Action::Restore => from_random_point(context, tenant, &mut random).await,
                 Action::Rotate => rotate(context, tenant, count).await,
+                Action::Log => ledger.exercise(context).await,
+                Action::Erase => erase(context, count).await,
             }
         };
         context.recorder.span(false, text, work).await?;

@@ -21,7 +21,9 @@ pub(super) enum Check {
     Watches,
     Lists,
     Leases,
+    Logs,
     Restores,
+    Erasures,
     Isolation,
     Audit,
     Progress,
@@ -34,12 +36,14 @@ pub(super) enum Check {
 
 impl Check {
     /// Every check, with the name of the items that it counts in the report.
-    pub(super) const ALL: [(Self, &str); 13] = [
+    pub(super) const ALL: [(Self, &str); 15] = [
         (Self::Linearizability, "operations"),
         (Self::Watches, "revisions"),
         (Self::Lists, "paged lists"),
         (Self::Leases, "leases"),
+        (Self::Logs, "reads of a log"),
         (Self::Restores, "restores"),
+        (Self::Erasures, "erased tenants"),
         (Self::Isolation, "refused requests"),
         (Self::Audit, "changes"),
         (Self::Progress, "waits for all tenants"),

@@ -47,12 +47,15 @@ pub(crate) struct SoakArguments {
     /// The pontoon binary; default: the one next to this program.
     #[arg(long, value_name = "BIN")]
     pontoon: Option<PathBuf>,
-    /// Start with this older binary, and upgrade one store after each fault.
+    /// Start with this older binary, upgrade one store after each fault, and then finalize the upgrade.
     #[arg(long, value_name = "OLD_BIN")]
     from: Option<PathBuf>,
     /// The number of tenants.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(2..))]
     tenants: u16,
+    /// Also run this many processes of kube-apiserver, which must be on the PATH, each with a keyspace of its own.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    real_api_servers: u8,
     /// Key requests per second of each tenant.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
@@ -99,11 +102,10 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
         humantime::format_duration(duration),
         if binary.accepts("--zone") { " in three zones" } else { "" }
     )];
-    notes.extend(arguments.from.iter().map(|old| {
-        format!("Upgraded from {}, and therefore without API servers or issued logins.", old.display())
-    }));
+    notes.extend(arguments.from.iter().map(|old| format!("Upgraded from {}.", old.display())));
+    notes.push(format!("API servers: two modelled ones, and {} real ones.", arguments.real_api_servers));
     notes.extend((!binary.is_current()).then(|| {
-        "No procedures, API servers or check of health: they need a `pontoon` of the binary's commit next to this program."
+        "No procedures, erasures or check of health: they need a `pontoon` of the binary's commit next to this program."
             .to_owned()
     }));
     notes.extend(real_disks.map(|reason| format!("No power cuts or full disks: {reason}.")));
@@ -181,6 +183,7 @@ async fn prepare(
     let closed_flag =
         if first.accepts("--insecure") || first.accepts("--close-new-keyspaces") { "" } else { "--closed" };
     let recorder = Arc::new(Recorder::new());
+    let is_finalized = AtomicBool::new(first.is_current());
     let programs = [first.path, binary.path.clone(), tools, init];
     let cli = Cli::new(launcher, programs, stores.addresses.clone(), Arc::clone(&recorder));
     let (dir, tenants, backup_may_lag) = (dir.to_owned(), Vec::new(), AtomicBool::new(false));
@@ -193,6 +196,7 @@ async fn prepare(
         bucket,
         bucket_proxy,
         backup_may_lag,
+        is_finalized,
         closed_flag,
         end: Duration::MAX,
     };
@@ -214,7 +218,7 @@ async fn set_up(context: &mut Context, arguments: &SoakArguments, seed: u64) -> 
         let tenant = credentials::create_tenant(context, index, limits, arguments.value_size).await?;
         context.tenants.push(Arc::new(tenant));
     }
-    let api_servers = ApiServers::start(context).await?;
+    let api_servers = ApiServers::start(context, arguments.real_api_servers).await?;
     context.end = context.recorder.now() + arguments.duration;
     Ok(api_servers)
 }
@@ -225,7 +229,7 @@ async fn exercise(
     arguments: &SoakArguments,
     schedule: &Schedule<'_>,
     workload: &mut Workload,
-    api_servers: ApiServers,
+    mut api_servers: ApiServers,
 ) -> anyhow::Result<()> {
     let (mut random, mut watchers) = (SplitMix64::new(schedule.seed, 8), JoinSet::new());
     for tenant in context.tenants.iter().chain(&context.tenants) {
@@ -245,6 +249,7 @@ async fn exercise(
         operate(context, actions, arguments.rate, schedule.seed),
         inject(context, schedule),
         health::check(context),
+        api_servers.write(context),
         outages
     )?;
     expect_progress(context).await?;

@@ -338,6 +338,19 @@ impl Stores {
             .unwrap_or_else(|| bytes_below(&self.disk_dir(store).join(&path)))
     }
 
+    /// Returns a file of a store's data directory that contains `text`. Files that cannot be read, as during a power cut, are skipped.
+    pub(super) async fn find_text(&self, store: usize, text: &str) -> anyhow::Result<Option<String>> {
+        let mut grep = tokio::process::Command::new("grep");
+        grep.args(["--recursive", "--files-with-matches", "--no-messages", "--fixed-strings", text]);
+        let found = grep
+            .arg(self.disk_dir(store).join("data"))
+            .kill_on_drop(true)
+            .output()
+            .await
+            .context("running grep")?;
+        Ok(String::from_utf8_lossy(&found.stdout).lines().next().map(str::to_owned))
+    }
+
     /// Kills all stores. With `keep_data`, copies the simulated disks to `NAME.data`, since they vanish with this process.
     pub(super) async fn shut_down(&self, keep_data: bool) {
         for store in 0..self.stores.len() {
