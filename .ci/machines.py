@@ -14,15 +14,15 @@ from launcher import Process, run
 ADDRESSES = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
 
-def create_network(directory: Path) -> Path:
-    """Creates a namespace for each of `ADDRESSES`. Returns the hosts file, which the caller and all machines share."""
+def create_network(directory: Path, addresses: Sequence[str] = ADDRESSES) -> Path:
+    """Creates a namespace for each address. Returns the hosts file, which the caller and all machines share."""
     run("mount", "-t", "tmpfs", "none", "/run")
     hosts = directory / "hosts"
     hosts.write_text("127.0.0.1 localhost\n")
     run("mount", "--bind", hosts, "/etc/hosts")
     run("ip", "link", "add", "name", "bridge0", "up", "type", "bridge")
     run("ip", "address", "add", "10.0.0.254/24", "dev", "bridge0")
-    for number, address in enumerate(ADDRESSES):
+    for number, address in enumerate(addresses):
         run("ip", "netns", "add", address)
         run("ip", "link", "add", "name", f"veth{number}", "up", "master", "bridge0", "type", "veth", "peer", "name", "eth0", "netns", address)
         run("ip", "-netns", address, "-batch", "-", stdin=f"address add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n")

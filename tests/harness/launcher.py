@@ -54,8 +54,8 @@ def until(what: str, attempt: Callable[[], T | None], pause: float = 0.1) -> T:
         time.sleep(pause)
 
 
-def until_listening(port: int) -> None:
-    until(f"a listener on port {port}", lambda: socket.create_connection(("127.0.0.1", port)), 0.05).close()
+def until_listening(port: int, host: str = "127.0.0.1") -> None:
+    until(f"a listener on port {port}", lambda: socket.create_connection((host, port)), 0.05).close()
 
 
 def free_ports(offsets: Iterable[int], among: range = range(10_000, 30_000)) -> int:
@@ -118,14 +118,14 @@ class Process(subprocess.Popen[bytes]):
             process.kill()
 
 
-def start_s3(directory: Path, port: int, bucket: str, log: Path | None = None, *, own_session: bool = False) -> Process:
+def start_s3(directory: Path, port: int, bucket: str, log: Path | None = None, *, own_session: bool = False, host: str = "127.0.0.1") -> Process:
     """Starts an S3 server (the Python package nanio) that has `bucket`, and waits until it listens. It accepts `S3_CREDENTIALS`."""
     (directory / bucket).mkdir(parents=True, exist_ok=True)
-    flags = ["--host=127.0.0.1", f"--port={port}", f"--data-dir={directory}", "--no-access-log", "--log-level=error"]
+    flags = [f"--host={host}", f"--port={port}", f"--data-dir={directory}", "--no-access-log", "--log-level=error"]
     keys = {"NANIO_ACCESS_KEY": S3_CREDENTIALS["AWS_ACCESS_KEY_ID"], "NANIO_SECRET_KEY": S3_CREDENTIALS["AWS_SECRET_ACCESS_KEY"]}
     with contextlib.ExitStack() as on_failure:
         server = on_failure.enter_context(Process([sys.executable, "-m", "nanio", "serve", *flags], os.environ | keys, log, own_session=own_session))
-        until_listening(port)
+        until_listening(port, host)
         on_failure.pop_all()
     return server
 

@@ -4,6 +4,8 @@
 //! DIR/ca/            ca.pem ca.key peer-ca.pem peer-ca.key
 //! DIR/stores/NAME/   pontoon.toml ca.pem store.pem store.key peer-ca.pem peer.pem peer.key
 //! DIR/admin/         pontoon.toml ca.pem admin.pem admin.key
+//! DIR/prometheus/    prometheus.yml alerts.yaml
+//! DIR/haproxy.cfg
 //! ```
 //!
 //! With a backup, the admin also has `backup.key`. Later runs take the stores, the host names and the lifetime from these files
@@ -30,6 +32,7 @@ use crate::{Global, units};
 mod backup;
 mod growth;
 mod renewal;
+mod services;
 
 /// The name of the first admin, and the common name of its certificate.
 const ADMIN: &str = "admin";
@@ -468,6 +471,8 @@ struct Written {
     has_backup: bool,
     /// The backup's encryption key.
     backup_key: Option<PathBuf>,
+    /// The configurations of the load balancer and of Prometheus, if this run has written them.
+    service_files: Vec<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -510,6 +515,17 @@ fn write_files(args: &InitArgs, dir: &Path, others: &[StoreSpec]) -> anyhow::Res
         setup.write_store_configs(&[], args.open_metrics)?;
         setup.write_admin_config()?;
     }
+    // A trial on loopback needs neither service, and an orchestrator, which runs `--if-missing`, has its own.
+    let is_new = !(args.renews() || args.only_adds_backup() || args.if_missing);
+    let has_services = match args.add {
+        true => dir.join(services::HAPROXY).exists(),
+        false => is_new && !all.iter().any(|store| store.client.is_loopback()),
+    };
+    let mut service_files = Vec::new();
+    if has_services {
+        services::write_all(dir, &[others, &args.stores].concat())?;
+        service_files = vec![dir.join(services::HAPROXY), dir.join(services::PROMETHEUS)];
+    }
     // A renewal changes no configuration by itself, and also works for a store that has no file here.
     let has_backup = if args.renews() && args.backup_to.is_none() {
         all.iter().any(|store| existing::setting(&setup.config(store), "backup_to").is_some())
@@ -540,6 +556,7 @@ fn write_files(args: &InitArgs, dir: &Path, others: &[StoreSpec]) -> anyhow::Res
         updated_stores: updated.into_iter().map(describe).collect(),
         has_backup,
         backup_key: Some(Setup::admin_dir(dir).join(backup::KEY)).filter(|key| key.exists()),
+        service_files,
     })
 }
 
@@ -595,8 +612,16 @@ fn next_steps(args: &InitArgs, dir: &Path, written: &Written) -> String {
     if let Some(rotated) = args.rotate_ca {
         return format!("The stores:\n{stores}\nWait 5 seconds for the reload. {}", rotated.next());
     }
+    let services = match &written.service_files[..] {
+        [balancer, monitoring] => format!(
+            "For one endpoint, give {} to HAProxy. For monitoring, give the files in {} to Prometheus.\n",
+            balancer.display(),
+            monitoring.display()
+        ),
+        _ => String::new(),
+    };
     format!(
-        "Keep {} private: its keys can issue any credential.\n\nThe stores:\n{stores}\n{backup}\nThen, as the admin:\n  \
+        "Keep {} private: its keys can issue any credential.\n\nThe stores:\n{stores}\n{backup}{services}\nThen, as the admin:\n  \
          export PONTOON_CONFIG={}\n  pontoon status",
         written.ca_dir.display(),
         written.admin_config.display()
