@@ -111,7 +111,7 @@ impl AdminService {
         match identified {
             Identified::Found(mut tenant) => {
                 mismatch(request, &tenant.group.name, tenant.group.is_log).map_or(Ok(()), Err)?;
-                // A shard that has outlived its parent belongs to nobody, or to another tenant.
+                // A shard that has outlived its parent has no tenant, or belongs to another one.
                 tenant.shards.retain(|shard, _| !registry.groups.contains_key(shard));
                 Ok(Erasure { shards: tenant.shards, ..erasure })
             }

@@ -54,7 +54,7 @@ fn patience() -> Option<Duration> {
     WAIT_END.try_with(|end| *end).ok().flatten().map(|end| end.saturating_duration_since(Instant::now()))
 }
 
-/// What registry changes do to access.
+/// The effect of registry changes on access.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     /// The names and aliases that will lead to a group. They must first have stopped leading to another one.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pontoon_gateway::recent::millis;
 use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS, WITHOUT_SHARDS};
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
 use pontoon_proto::v1::{self as api};
@@ -23,10 +24,6 @@ const GRACE: Duration = Duration::from_secs(24 * 3600);
 /// The longest time for which a deleted keyspace is kept for undeletion. `keyspace save` is the better tool
 /// for archiving.
 const GRACE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
 
 impl AdminService {
     /// Returns how long a keyspace that is being deleted is kept for undeletion (its grace period), in

@@ -1,4 +1,4 @@
-//! What stores and commands share. It knows neither `node` nor `kv`.
+//! The types and functions that stores and commands share. It knows neither `node` nor `kv`.
 //!
 //! | module | job |
 //! |---|---|

@@ -46,7 +46,7 @@ impl EventKind {
     }
 }
 
-/// Something that has happened. [`TimelineEvent`] describes the fields.
+/// An event of the cluster's timeline. [`TimelineEvent`] describes the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(missing_docs, reason = "the fields are those of the admin API's message")]

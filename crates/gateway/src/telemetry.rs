@@ -10,6 +10,7 @@
 //! | `telemetry/recent.rs` | statistics of the last minute |
 //! | `telemetry/symptoms.rs` | slow and failed calls, pauses, and the state of the links |
 //! | `telemetry/traces.rs` | request ids and trace export |
+//! | `telemetry/units.rs` | the units of the admin API |
 
 pub(crate) mod calls;
 mod clients;
@@ -19,3 +20,4 @@ pub(crate) mod outcomes;
 pub mod recent;
 pub(crate) mod symptoms;
 pub(crate) mod traces;
+mod units;

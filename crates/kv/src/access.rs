@@ -55,7 +55,7 @@ fn stamped(revision: u64, command: &[u8]) -> Bytes {
     out.into()
 }
 
-/// What a state machine must do with a committed command.
+/// A state machine's decision on a committed command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Execute this command, which has no stamp.

@@ -84,7 +84,7 @@ pub struct RefusedHandshake {
     pub is_plaintext: bool,
     /// Whether the cause is neither that nor a certificate, such as a TLS version.
     pub is_incompatible: bool,
-    /// What the listener saw, for people: the name that was dialled, the versions or the first bytes, and the error.
+    /// A description of the handshake for people: the name that was dialled, the versions or the first bytes, and the error.
     pub evidence: String,
     /// The client's address.
     pub remote: SocketAddr,
@@ -143,7 +143,7 @@ pub(crate) async fn with_verdict<T>(handshake: impl Future<Output = T>) -> (T, O
     VERDICT.scope(RefCell::new(None), async { (handshake.await, VERDICT.with(RefCell::take)) }).await
 }
 
-/// What a listener knows of a client before the handshake.
+/// The facts about a client that a listener has before the handshake.
 pub(crate) type Client = (SocketAddr, Option<String>, FirstBytes);
 
 /// Reports a failed handshake to `trust`.

@@ -70,7 +70,7 @@ pub struct LinkTrouble {
     pub late_probes: u16,
     /// The time since the last late probe.
     pub late_ago: Option<Duration>,
-    /// How often the connections for control and log traffic have closed.
+    /// The number of times that the connections for control and log traffic have closed.
     pub disconnections: u64,
     /// For how long the connection for log traffic has been down while that for control traffic was up.
     pub log_down_for: Duration,

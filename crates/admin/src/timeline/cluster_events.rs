@@ -123,20 +123,21 @@ async fn follow_stores(admin: &AdminService, timeline: &Timeline) {
             .retain(|id, _| registry.stores.get(id).is_some_and(|store| store.state() == StoreState::Member));
         for store in registry.stores.values().filter(|it| it.state() == StoreState::Member) {
             let (name, is_up) = (&store.name, connected.contains(&store.store));
-            let (kind, text) = match (down_since.get(&store.store), is_up) {
-                (Some(None), false) => {
-                    (EventKind::StoreDown, format!("{name} does not respond to {}", admin.store.header.name))
-                }
-                (Some(Some(since)), true) => (
+            let event = match (down_since.get(&store.store), is_up) {
+                (Some(None), false) => Some(Event::new(
+                    EventKind::StoreDown,
+                    format!("{name} does not respond to {}", admin.store.header.name),
+                )),
+                (Some(Some(since)), true) => Some(Event::new(
                     EventKind::StoreUp,
                     format!("{name} responds again after {}", time(millis(since.elapsed()))),
-                ),
-                (None, true) => (EventKind::Unknown, String::new()),
+                )),
+                (None, true) => None,
                 _ => continue,
             };
             down_since.insert(store.store, (!is_up).then(Instant::now));
-            if records && kind != EventKind::Unknown {
-                timeline.record(Event { stores: vec![name.clone()], ..Event::new(kind, text) });
+            if let Some(event) = event.filter(|_| records) {
+                timeline.record(Event { stores: vec![name.clone()], ..event });
             }
         }
         tokio::time::sleep(INTERVAL).await;

@@ -207,7 +207,7 @@ async fn create(history: &Bucket, name: &str, record: &Fence, is_forced: bool) -
 pub(crate) const REJECTS_CONDITIONS: &str = "the bucket rejects every conditional write (If-None-Match), which a planned promotion \
                                              needs; use an object store that supports them";
 
-/// How a bucket treats the condition that an object must not exist.
+/// A bucket's support for the condition that an object must not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conditions {
     Honoured,

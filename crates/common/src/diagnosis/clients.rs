@@ -26,7 +26,7 @@ pub(super) struct Lockout<'a> {
     pub(super) stores: Vec<&'a str>,
     credential: &'a str,
     address: &'a str,
-    /// What a store saw of a refused handshake.
+    /// A store's description of a refused handshake.
     handshake: &'a str,
     count: u64,
     /// The times since the first and the last refusal, and the wall clock of a store.

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::facts::{counted, size};
 
-/// What a keyspace with its shards, or a log, costs the whole cluster now.
+/// The current cost of a keyspace with its shards, or of a log, to the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct TenantRates {
     /// The name of the keyspace or log.

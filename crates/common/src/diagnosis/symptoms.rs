@@ -1,4 +1,4 @@
-//! What the stores, their peers and their clients have experienced. These problems report measurements, and guess no cause.
+//! Symptoms that the stores have measured: slow calls, pauses and bad links. These problems report measurements, and guess no cause.
 //!
 //! One outage that has ended is history, and is in the timeline. A symptom is a problem while it keeps recurring.
 

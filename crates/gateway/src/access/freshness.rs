@@ -16,10 +16,10 @@ use tonic::Status;
 
 use crate::protocol::methods::CatchUp;
 
-/// How long a call waits for the registry. That is enough for an election, and for the registry's replica to open.
+/// The time for which a call waits for the registry. That is enough for an election, and for the registry's replica to open.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a call that must work without a quorum waits for a leader that this store believes in.
+/// The time for which a call that must work without a quorum waits for the last known leader.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits for this store's registry.

@@ -36,7 +36,7 @@ pub(super) struct Client {
     pub(super) first_seen: Instant,
     served: Option<Instant>,
     refusals: Option<Refusals>,
-    /// What the listener saw of the last refused handshake.
+    /// The listener's description of the last refused handshake.
     handshake: Option<Arc<str>>,
 }
 

@@ -18,6 +18,7 @@ use pontoon_registry::Registry;
 use crate::telemetry::cpu::{CpuClock, Totals};
 use crate::telemetry::latency::{Effect, RequestTimes};
 use crate::telemetry::outcomes::SLOT_INTERVAL;
+pub use crate::telemetry::units::millis;
 use crate::tenancy::Snapshot;
 
 /// The interval between two samples of the latency histograms.
@@ -264,11 +265,6 @@ impl RecentStats {
         busy.truncate(most);
         busy
     }
-}
-
-/// Converts a duration to milliseconds, the admin API's unit.
-pub fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns the fifth largest sample, or zero if there are fewer.

@@ -1,4 +1,4 @@
-//! What this store and its clients have experienced in the last minutes: slow and failed calls, pauses, and the state of its links.
+//! Measures this store's symptoms of the last minutes: slow and failed calls, pauses, and the state of its links.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -13,6 +13,7 @@ use pontoon_raft_core::types::StoreId;
 use pontoon_transport::internal as links;
 
 use crate::telemetry::outcomes::Outcome;
+use crate::telemetry::units::millis;
 
 const SLOW: Duration = Duration::from_millis(500);
 /// The number of completed intervals that are kept, which is a minute.
@@ -65,10 +66,6 @@ pub(crate) struct Experience {
     slow: AtomicU32,
     failed: AtomicU32,
     past: Mutex<Past>,
-}
-
-fn millis(time: Duration) -> u64 {
-    time.as_millis() as u64
 }
 
 impl Experience {

@@ -36,7 +36,7 @@ impl Engine {
     /// stay. The work is background maintenance until `urgent_at`, and urgent from then on.
     ///
     /// # Errors
-    /// Something keeps a file from being replaced. The call may be repeated.
+    /// A file cannot be replaced yet. The call may be repeated.
     #[cfg_attr(feature = "internals", visibility::make(pub), doc(hidden))]
     pub(crate) async fn erase(
         &self,

@@ -1,6 +1,6 @@
 //! Raises an old cluster version to the oldest one that this build supports.
 //!
-//! Stores of the previous release may still have an older cluster version, if nobody has finalized their upgrade. They all read
+//! Stores of the previous release may still have an older cluster version, if their upgrade was never finalized. They all read
 //! the formats of their own release, so a rollback to that release stays possible.
 
 use std::sync::Arc;

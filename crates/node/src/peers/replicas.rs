@@ -13,7 +13,7 @@ use pontoon_transport::internal::{Outage, Outages};
 use crate::meta::GroupRecord;
 use crate::peers::health::StoreHealth;
 
-/// What a store can do for the calls to one group, best first.
+/// A store's ability to serve the calls to one group, best first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     /// Its replica can serve. An idle or dormant replica counts, because a call wakes it.

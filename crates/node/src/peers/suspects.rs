@@ -16,7 +16,7 @@ const LAG_MAX: u64 = 256;
 /// A follower asks for its leader's commit index at the first of every this many heartbeats without one.
 const UNINFORMED_HEARTBEATS_MAX: u8 = 3;
 
-/// What a replica knows of its leader's progress. Its shard writes it.
+/// A replica's view of its leader's progress, which the replica's shard writes.
 #[derive(Debug, Default)]
 pub(crate) struct Standing {
     /// The commit index that a leader has last stated, or 0 if none has since the replica last had no leader.

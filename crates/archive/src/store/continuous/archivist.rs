@@ -162,12 +162,9 @@ impl Archivist {
                 // The local registry may lack the latest key. Without a quorum, the store can only continue a history.
                 let is_current = pontoon_cluster::catch_up(&self.store.node).await;
                 let registry = self.store.registry();
-                if !is_current {
-                    self.check_newest_key(&registry).await?;
-                }
                 let (own, may_begin) =
                     (self.store.node.identity().lineage, is_current && self.store.node.leads(META_GROUP));
-                let root = self.admit(&registry).await?;
+                let root = self.admit(&registry, is_current).await?;
                 let found = match early.filter(|(early, _)| early.key_id() == root.key_id()) {
                     None => history::attach(&root, self.store.header.cluster, &registry, own, may_begin)
                         .await?

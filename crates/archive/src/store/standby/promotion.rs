@@ -38,7 +38,7 @@ pub(super) struct Promoter<'a> {
     cluster: &'a Cluster<'a>,
     /// The requests, and the time at which they were first seen.
     requests: (BTreeMap<String, Promotion>, Instant),
-    /// What the promotion of all keyspaces has left out, once it waits only for the fence.
+    /// The parts that the promotion of all keyspaces has left out, once it waits only for the fence.
     omitted: Option<Vec<String>>,
 }
 

@@ -89,27 +89,22 @@ impl Archivist {
         self.store.registry.borrow().version() >= ClusterVersion::V0_5 && bucket.key_id().is_some()
     }
 
-    /// Fails if the newest history has a key that this store lacks. An outdated `registry` may not know that key yet.
-    pub(super) async fn check_newest_key(&self, registry: &Registry) -> Result<(), NotAdmitted> {
-        let own = self.store.node.identity().lineage;
-        let newest = history::newest_key(&self.bucket, self.store.header.cluster, registry, own).await?;
+    /// Returns the client with which this store may upload, after it has recorded that client's key. Unless `registry` is current, it
+    /// may not know the key of the newest history yet, which this store must have too.
+    pub(super) async fn admit(&self, registry: &Registry, is_current: bool) -> Result<Bucket, NotAdmitted> {
+        let mut newest = None;
+        if !is_current || registry.backup_keys().is_none() {
+            let own = self.store.node.identity().lineage;
+            newest = history::newest_key(&self.bucket, self.store.header.cluster, registry, own).await?;
+        }
         let is_missing = |key: &String| {
             self.bucket.encrypting_with(key).is_none() && self.keys.abandoned.as_ref() != Some(key)
         };
-        newest.filter(is_missing).map_or(Ok(()), |key| Err(Refusal::Missing(key).into()))
-    }
-
-    /// Returns the client with which this store may upload, after it has recorded that client's key.
-    pub(super) async fn admit(&self, registry: &Registry) -> Result<Bucket, NotAdmitted> {
-        let keys = match registry.backup_keys() {
-            Some(keys) => keys.clone(),
-            None => {
-                let own = self.store.node.identity().lineage;
-                let current =
-                    history::newest_key(&self.bucket, self.store.header.cluster, registry, own).await?;
-                BackupKeys { current: current.unwrap_or_default(), retired: Vec::new() }
-            }
-        };
+        if let Some(key) = newest.take_if(|key| !is_current && is_missing(key)) {
+            return Err(Refusal::Missing(key).into());
+        }
+        let unrecorded = || BackupKeys { current: newest.unwrap_or_default(), retired: Vec::new() };
+        let keys = registry.backup_keys().cloned().unwrap_or_else(unrecorded);
         let bucket = self.keys.choose(&self.bucket, &keys)?;
         let key = bucket.key_id().unwrap_or_default();
         let is_news = key != keys.current || (registry.backup_keys().is_none() && !key.is_empty());
@@ -145,7 +140,7 @@ impl Archivist {
                 continue;
             }
             let is_unchanged = async {
-                let (root, own) = (self.admit(&registry).await?, self.store.node.identity().lineage);
+                let (root, own) = (self.admit(&registry, true).await?, self.store.node.identity().lineage);
                 if root.key_id() != bucket.key_id() {
                     return Ok(false);
                 }
