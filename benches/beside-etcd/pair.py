@@ -80,8 +80,9 @@ def compare(arguments: argparse.Namespace, load: Load) -> None:
         ]
     for index, system in enumerate(systems):
         rate, p50, p99, cpu = (statistics.median(column) for column in zip(*(each[index] for each in rounds)))
-        ratio = statistics.median(each[0].rate / each[index].rate for each in rounds)
-        cells = [f"{rate:,.0f}", f"{p50:.1f}", f"{p99:.1f}", f"{cpu:,.0f}", f"{ratio:.2f}" if index else ""]
+        # Pontoon's row has its rate divided by that of each other system.
+        ratios = [statistics.median(each[0].rate / each[other].rate for each in rounds) for other in range(1, len(systems))]
+        cells = [f"{rate:,.0f}", f"{p50:.1f}", f"{p99:.1f}", f"{cpu:,.0f}", "" if index else ", ".join(f"{it:.2f}" for it in ratios)]
         print(f"| {'' if index else load.title} | {system.name} | {' | '.join(cells)} |", flush=True)
 
 
@@ -101,7 +102,7 @@ def main() -> None:
     for load in arguments.loads:
         if load not in LOADS:
             parser.error(f"there is no load {load!r}; there are {', '.join(LOADS)}")
-    print("| load | system | requests/s | p50, ms | p99, ms | CPU per request, µs | Pontoon's rate, relative |")
+    print("| load | system | requests/s | p50, ms | p99, ms | CPU per request, µs | rate, relative |")
     print("|---|---|--:|--:|--:|--:|--:|")
     for load in arguments.loads or LOADS:
         compare(arguments, LOADS[load])

@@ -9,9 +9,7 @@ from typing import NamedTuple
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 BOOK = ROOT / "docs/src"
-PAGES = [
-    BOOK / f"{name}.md" for name in ["performance", "scale-performance", "storage-performance", "sizing", "contributing/benchmarks"]
-]
+PAGES = [BOOK / f"{name}.md" for name in ["performance", "sizing", "contributing/benchmarks"]]
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 FIGURE = re.compile(r"^<!-- figure (?P<name>\S+) -->\n\n(?P<command>(?: {4}.*\n)+)\n(?P<table>(?:\|.*\n)+)", re.MULTILINE)
 

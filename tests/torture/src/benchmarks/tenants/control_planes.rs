@@ -139,7 +139,7 @@ impl Arguments {
         );
         flood.end().await;
         let kept = 100.0 * rate / f64::midpoint(alone_before, alone_after);
-        Ok((format!("{:.1} ms | {rate:.0}/s | {kept:.0} %", busy.p99_ms()), busy.failed))
+        Ok((format!(" {:.1} ms | {rate:.0}/s | {kept:.0} % |", busy.p99_ms()), busy.failed))
     }
 
     /// Measures with `planes` idle control planes.
@@ -174,11 +174,11 @@ impl Arguments {
         );
         println!("{costs} |");
         let (busy, failed) = if self.no_flood {
-            ("| |".to_owned(), 0)
+            (String::new(), 0)
         } else {
             self.measure_flood(&hosting, &mut fleet, planes).await?
         };
-        rows.costs.push(format!("{costs} | {busy} |"));
+        rows.costs.push(format!("{costs} |{busy}"));
         verdict.at_most("p99 of the renewals, ms", idle.p99_ms(), P99_MS_MAX);
         verdict.at_most("failed calls of the control planes", (idle.failed + failed) as f64, 0.0);
 
@@ -205,10 +205,15 @@ pub(crate) async fn run(arguments: &Arguments) -> anyhow::Result<bool> {
             .await
             .with_context(|| format!("with {planes} control planes"))?;
     }
+    let (busy_titles, columns) = if arguments.no_flood {
+        ("", 7)
+    } else {
+        (" p99 beside the busy tenant | its rate | it keeps |", 10)
+    };
     println!(
         "\nCPU (of one core), anonymous memory and disk are sums over all server processes.\n\n| tenants | connections | CPU \
-         | memory | disk space | written per renewal | p99 | p99 beside the busy tenant | its rate | it keeps |\n|{}\n{}",
-        "--:|".repeat(10),
+         | memory | disk space | written per renewal | p99 |{busy_titles}\n|{}\n{}",
+        "--:|".repeat(columns),
         rows.costs.join("\n")
     );
     if !rows.restarts.is_empty() {
