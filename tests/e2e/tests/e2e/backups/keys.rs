@@ -190,6 +190,10 @@ async fn running_stores_follow_the_first_one_to_a_new_key() {
     let mut scene = Scene::new(3, &[]);
     scene.restart("ab", &[]);
     scene.uploads("a").await;
+    // A store that has not begun to upload would start with the new key.
+    for store in [0, 1] {
+        until("the first key", || scene.cluster.log(store).contains("are backed up to")).await;
+    }
     *scene.cluster.extra_mut() = [scene.flags.clone(), vec![scene.key_flag("ba")]].concat();
     scene.cluster.kill(2);
     scene.cluster.restart(2);
