@@ -5,7 +5,7 @@
     ./kubernetes.py --rounds 1 6kB
 
 Writers update objects by compare-and-swap, and one client at each server watches all objects with their previous values. Both
-clusters have mutual TLS. Pontoon also has a tenant's limits and a continuous backup. Each round starts new clusters.
+clusters have mutual TLS. Pontoon also has a tenant's limits. Each round starts new clusters.
 """
 
 import json
@@ -40,6 +40,7 @@ def main() -> None:
     parser = servers.new_parser(__doc__, "release")
     parser.add_argument("--etcd", default=str(ROOT / "target/upstream/bin/etcd"), help="the binary of etcd (default: Debian sid's)")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--with-backup", action="store_true", help="let Pontoon write a continuous backup to a local S3 server")
     parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"of {', '.join(LOADS)} (default: all)")
     arguments = parser.parse_args()
     subprocess.run([ROOT / ".ci/debian-go"], stdout=subprocess.DEVNULL, check=True)
@@ -51,7 +52,9 @@ def main() -> None:
         for _ in range(arguments.rounds):
             for name, results in rounds.items():
                 server = arguments.etcd if name == "etcd" else None
-                with servers.start(name, arguments.pontoon, server=server, is_etcd=name == "etcd", limits=servers.LIMITS) as cluster:
+                with servers.start(
+                    name, arguments.pontoon, server=server, is_etcd=name == "etcd", limits=servers.LIMITS, with_backup=arguments.with_backup
+                ) as cluster:
                     results.append(measure(cluster, words))
         medians = {name: {it: statistics.median(result[it] for result in results) for it in COLUMNS} for name, results in rounds.items()}
         for name, median in medians.items():

@@ -27,21 +27,18 @@ def cost(label: str, row: dict[str, str]) -> str:
 def lines(figures: dict[str, page.Figure]) -> dict[str, str]:
     """Returns each text that has a figure, by a pattern that matches its earlier version."""
     planes, etcd = figures["planes"].rows()[0], figures["planes-etcd"].rows()[0]
-    rows = figures["throughput"].rows()
-    # Each load has a row of Pontoon, and then one of etcd.
-    few, many = ([row, rows[at + 1]] for at, row in enumerate(rows) if row["load"] in ("64 clients put", "256 clients put"))
+    ours, theirs = (row for row in figures["kubernetes"].rows() if row["objects"] == "6 kB")
 
-    def throughput(label: str, pair: list[dict[str, str]], column: str, unit: str = "") -> tuple[str, str]:
-        return rf"^\| {label} \|.*", f"| {label} | {pair[0][column]}{unit} | {pair[1][column]}{unit} |"
+    def headline(label: str, column: str, unit: str = "") -> tuple[str, str]:
+        return rf"^\| {label} \|.*", f"| {label} | {ours[column]}{unit} | {theirs[column]}{unit} |"
 
     return dict([
         (r"^\| Pontoon, with .*", cost("Pontoon", planes)),
         (r"^\| its own etcd 3\.5 cluster, with .*", cost("its own etcd 3.5 cluster", etcd)),
-        throughput("puts/s of 256 bytes, 64 clients", few, "requests/s"),
-        throughput("p99 of these puts", few, "p99, ms", " ms"),
-        throughput("puts/s of 256 bytes, 256 clients", many, "requests/s"),
-        (r"(?<=serve )\d+(?= idle control planes)", planes["tenants"]),
-        (r"(?<=their clients, with a p99 of )[\d.]+(?= ms)", rounded(page.number(planes["p99"]))),
+        headline("updates/s", "updates/s"),
+        headline("CPU time per update", "CPU per update, µs", " µs"),
+        headline("p99 of writes", "write p99, ms", " ms"),
+        headline("p99 of watch events", "event p99, ms", " ms"),
     ])
 
 
