@@ -17,6 +17,9 @@ use crate::cluster::child_command;
 /// A command that runs longer is killed and counts as failed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// If the run's directory has this file, all stores and commands use it as the backup's key.
+pub(super) const KEY_FILE: &str = "shared-backup.key";
+
 /// Starts `pontoon` processes in the run's directory.
 #[derive(Clone, Debug)]
 pub(super) struct Launcher {
@@ -34,6 +37,8 @@ impl Launcher {
         command.env_clear().envs(self.bucket_credentials).env("AWS_EC2_METADATA_DISABLED", "true");
         // Earlier releases would reject the flag. A backup that has a key is still encrypted.
         command.env("PONTOON_UNENCRYPTED", "true");
+        let key = self.dir.join(KEY_FILE);
+        command.envs(key.exists().then_some(("PONTOON_ENCRYPTION_KEY", &key)));
         command.env("TMPDIR", &self.dir).stdin(Stdio::null()).kill_on_drop(true);
         // Start the process in its own process group. If it shared this one and that group were orphaned, as
         // when the shell exits, the kernel would send SIGHUP to a stopped store.

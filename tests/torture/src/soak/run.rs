@@ -103,7 +103,10 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
         if binary.accepts("--zone") { " in three zones" } else { "" }
     )];
     notes.extend(arguments.from.iter().map(|old| format!("Upgraded from {}.", old.display())));
-    notes.push(format!("API servers: two modelled ones, and {} real ones.", arguments.real_api_servers));
+    notes.push(format!(
+        "API servers: two modelled ones, and {} of kube-apiserver.",
+        arguments.real_api_servers
+    ));
     notes.extend((!binary.is_current()).then(|| {
         "No procedures, erasures or check of health: they need a `pontoon` of the binary's commit next to this program."
             .to_owned()
@@ -168,6 +171,8 @@ async fn prepare(
         .context("the backup needs an S3 server: run `pip install nanio`")?;
     let bucket_proxy = bucket.proxy().await;
     let launcher = Launcher { dir: dir.to_owned(), bucket_credentials: bucket.environment() };
+    // An erasure cannot remove a tenant from an unencrypted backup.
+    std::fs::write(dir.join(super::cli::KEY_FILE), "5".repeat(64)).context("writing the backup's key")?;
     let built = built_server()?;
     let path = arguments.pontoon.clone().unwrap_or_else(|| built.clone());
     let binary = Binary::inspect(&path, &launcher).await?;
