@@ -61,8 +61,10 @@ fn assert_keeps_the_other_group(store: &LogStore, entries: u64) {
 
 #[test]
 fn a_power_cut_during_an_erasure_loses_nothing_and_one_after_it_brings_nothing_back() {
-    let disk = MemoryDisk::recording();
-    let (store, _) = open_memory(&disk, repairing()).unwrap();
+    let (disk, mut options) = (MemoryDisk::recording(), repairing());
+    // A routine rewrite of the cold tier would replace its outline while the test reads the files.
+    options.cold_slack_bytes = 1 << 30;
+    let (store, _) = open_memory(&disk, options).unwrap();
     fill_and_destroy(&store);
     let before = files_with_secret(&disk);
     for kind in ["journal-", "COLD", "outline-cold-"] {
