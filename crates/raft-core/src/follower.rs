@@ -15,6 +15,8 @@ pub(crate) struct Follower {
     pub(crate) leader: Option<ReplicaId>,
     /// The time of the leader's last message. A role change or a wake-up from quiescence also resets it.
     heard_at: u64,
+    /// Set from this replica's wake-up until the leader's next message.
+    pub(crate) may_have_quiesced_leader: bool,
     /// The highest heartbeat sequence number received. If an older heartbeat asks this replica to quiesce
     /// (stop its timers because the group is idle), the request is ignored.
     round: u64,
@@ -36,7 +38,7 @@ impl Follower {
 
     /// Gives the leader a full election timeout to make contact after this replica wakes from quiescence.
     pub(crate) fn woken(&mut self, now: u64) {
-        self.heard_at = now;
+        (self.heard_at, self.may_have_quiesced_leader) = (now, true);
     }
 }
 
@@ -79,7 +81,7 @@ impl Raft {
                     }
                     Some(_) => {}
                 }
-                follower.heard_at = self.now;
+                (follower.heard_at, follower.may_have_quiesced_leader) = (self.now, false);
             }
         }
         self.bound_since = self.config.lease_margin_ms.map(|_| self.now);

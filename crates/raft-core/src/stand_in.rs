@@ -5,7 +5,8 @@
 //! behind, and its host cannot serve clients until the partition heals. So the third voter takes over, or *stands in*:
 //!
 //! 1. A follower that has received nothing from the leader for half an election timeout, or whose requests to it are
-//!    overdue, sends [`Body::PreVote`] to the other voters once per heartbeat interval. It remains a follower.
+//!    overdue, sends [`Body::PreVote`] to the other voters once per heartbeat interval. It remains a follower. It also
+//!    sends them to the leader if that may still be quiesced, as when another follower's request has woken this one.
 //! 2. A follower that receives these requests for longer than a heartbeat interval, while it still receives the
 //!    leader's heartbeats, asks the leader for a transfer. It sends [`Body::TimeoutNow`], which has no other meaning
 //!    from a follower.
@@ -80,11 +81,11 @@ impl Raft {
             return;
         }
         let (now, leader) = (self.now, self.leader());
-        if let RoleState::Follower(follower) = &mut self.role {
-            follower.help.asked_at = Some(now);
-        }
+        let RoleState::Follower(follower) = &mut self.role else { return };
+        follower.help.asked_at = Some(now);
+        let skipped = leader.filter(|_| !follower.may_have_quiesced_leader);
         let (term, request) = (self.term().next(), self.vote_request(false));
-        for peer in self.other_voters().into_iter().filter(|peer| Some(*peer) != leader) {
+        for peer in self.other_voters().into_iter().filter(|peer| Some(*peer) != skipped) {
             self.send_in_term(peer, term, Body::PreVote(request));
         }
     }
