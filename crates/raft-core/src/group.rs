@@ -354,6 +354,12 @@ impl<L: LogView> Group<L> {
         self.raft.use_short_leases(relies);
     }
 
+    /// Whether this leader has given up its short lease for a transfer. If the transfer fails, [`Group::tick`] starts an election
+    /// to get the lease back, unless the leader has [stopped using](Self::use_short_leases) it.
+    pub fn has_given_up_lease(&self) -> bool {
+        self.raft.has_given_up_lease()
+    }
+
     /// Stops reporting overwritten commands, so [`Ready::dropped`] stays empty. This saves reading them back from the
     /// log on truncation.
     pub fn ignore_overwritten(&mut self) {

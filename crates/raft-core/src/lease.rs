@@ -137,6 +137,10 @@ impl Raft {
         }
     }
 
+    pub(crate) fn has_given_up_lease(&self) -> bool {
+        self.has_short_leases && matches!(&self.role, RoleState::Leader(leader) if leader.lease.given_up)
+    }
+
     /// Whether this leader needs a new term to use its short lease again, and can expect to win it at once: a quorum has
     /// responded within the last two heartbeat intervals.
     pub(crate) fn should_renew_term(&self) -> bool {

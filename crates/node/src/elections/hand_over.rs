@@ -37,7 +37,7 @@ use tokio::sync::oneshot;
 use super::full_disks::{Admission, FullDisks};
 use super::leader_policy::{Candidate, Choice, choose};
 use crate::monitoring::log_digest::LogDigest;
-use crate::peers::health::StoreHealth;
+use crate::peers::health::{SLOW_DISK_WAIT, StoreHealth};
 use crate::state_machine::Admitted;
 
 static REFUSED: LogDigest =
@@ -144,6 +144,10 @@ impl HandOver {
         linked: &BTreeSet<StoreId>,
         transport: &Transport,
     ) {
+        if core.has_given_up_lease() && !has_quick_disks(core, disk, transport) {
+            // The election that renews the lease would stop the group until the disks recover. The next round uses leases again.
+            core.use_short_leases(false);
+        }
         let successors =
             if disk.hangs(core) && core.is_leader() { successors(core, disk, transport) } else { Vec::new() };
         if !disk.hangs(core) || (core.is_leader() && successors.is_empty()) {
@@ -258,6 +262,15 @@ impl HandOver {
         // Retry after one election timeout, by which time the Raft core has aborted this transfer.
         self.next_at = now + timer + 1;
     }
+}
+
+/// Returns whether this replica and a quorum can store their votes without delay.
+fn has_quick_disks(core: &Group<GroupLog>, disk: DiskHealth, transport: &Transport) -> bool {
+    let others = other_voters(core);
+    let health = others.iter().map(|voter| StoreHealth::of_peer(transport, voter.store));
+    let quick = 1 + health.filter(|it| it.is_responsive() && !it.has_slow_disk).count();
+    Duration::from_millis(disk.pending_ms.max(disk.last_sync_ms)) < SLOW_DISK_WAIT
+        && 2 * quick > others.len() + 1
 }
 
 /// Returns the stores to which the policy moves a leader whose disk hangs; none if it stays.

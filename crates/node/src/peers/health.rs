@@ -12,7 +12,7 @@ use pontoon_transport::Transport;
 use pontoon_transport::internal::{self as links, Contact};
 
 /// A peer's disk is slow if it reports a wait of at least this long. It is the log store's threshold for a slow sync.
-const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
+pub(crate) const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
 /// A slow disk is reported with at most this wait, so that it does not count as hanging.
 const SLOW_REPORT_MICROS_MAX: u64 = 900_000;
 /// A disk is better than another if its wait is shorter by this factor. The margin covers the age of a peer's report.
