@@ -35,8 +35,8 @@ const URGENT_MAX: usize = 32;
 const OPTIONAL_MAX: usize = 4;
 /// A store that leads many groups balances its count divided by this in one step, because the search costs more than that.
 const BALANCED_DIVISOR: usize = 256;
-/// The interval of the steps that balance, and the time for which an imbalance must last first. Leaders move by themselves after
-/// a restart.
+/// The interval of the steps that balance, and the time for which a store must be underused first. Leaders move by themselves after
+/// a restart, and the probes need that time to find a lossy link.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
 const IMBALANCE_MIN: Duration = Duration::from_secs(4);
 /// A follower that lags by more than this many entries is not offered the leadership: writes would wait until
@@ -54,7 +54,8 @@ struct Pacing {
     /// For each group that this store still leads after trying to transfer its leadership: the time of the
     /// next attempt, and the current back-off.
     retries: BTreeMap<GroupId, (Instant, Duration)>,
-    uneven_since: Option<Instant>,
+    /// The stores that the balance could give leaderships, each with the time since which that holds.
+    underused_since: BTreeMap<u64, Instant>,
     balanced_at: Option<Instant>,
 }
 
@@ -72,27 +73,36 @@ impl Pacing {
         due
     }
 
+    /// Records the stores that are underused now, and forgets all others.
+    fn note_underused(&mut self, stores: Vec<u64>, now: Instant) {
+        let since = |store| (store, self.underused_since.get(&store).copied().unwrap_or(now));
+        self.underused_since = stores.into_iter().map(since).collect();
+    }
+
+    /// Returns whether `store` has been underused for long enough to get leaderships.
+    fn is_due(&self, store: u64, now: Instant) -> bool {
+        self.underused_since.get(&store).is_some_and(|since| now >= *since + IMBALANCE_MIN)
+    }
+
     /// Returns the transfers that even out the leader counts, if they are due.
     fn balance(&mut self, node: &Node, registry: &Registry, view: &mut View, now: Instant) -> Moves {
         if self.balanced_at.is_some_and(|at| now < at + BALANCE_INTERVAL) {
             return Moves::new();
         }
         self.balanced_at = Some(now);
-        let is_uneven =
-            view.is_uneven() && movable(node, registry, view, |it| it == Reason::Balance).next().is_some();
-        if is_uneven {
-            // An idle link has too few probes to show within `IMBALANCE_MIN` that it loses packets.
-            registry.stores.values().for_each(|store| probe(node.transport(), store.id()));
+        let mut stores = view.underused();
+        if !stores.is_empty() && movable(node, registry, view, |it| it == Reason::Balance).next().is_none() {
+            stores.clear();
         }
-        self.uneven_since = is_uneven.then(|| self.uneven_since.unwrap_or(now));
-        if self.uneven_since.is_none_or(|since| now < since + IMBALANCE_MIN) {
+        self.note_underused(stores, now);
+        if !self.underused_since.keys().any(|store| self.is_due(*store, now)) {
             return Moves::new();
         }
         let most = OPTIONAL_MAX.max(view.leads() / BALANCED_DIVISOR);
         let groups: Vec<_> = movable(node, registry, view, |it| it == Reason::Balance).collect();
         // Each transfer changes the counts on which the next decision depends.
         let transfer = |group: &GroupRecord| match view.choose(registry, group) {
-            Choice::Move(Reason::Balance, to) => {
+            Choice::Move(Reason::Balance, to) if self.is_due(to[0], now) => {
                 view.count_transfer(to[0]);
                 Some((group.id(), (Reason::Balance, to)))
             }
@@ -137,12 +147,15 @@ pub async fn place_leaders(node: Node, mut registry: watch::Receiver<Arc<Registr
             });
         let mut moves = pacing.take_due(misplaced.collect(), now);
         if is_busy(&current) {
-            pacing.uneven_since = None;
+            pacing.underused_since.clear();
         } else {
             moves.extend(pacing.balance(&node, &current, &mut view, now));
         }
         drop(current);
-        let (took, is_idle) = (now.elapsed(), moves.is_empty());
+        // A link that loses a third of its packets still answers every other probe in time, so each step probes the next targets.
+        pacing.underused_since.keys().for_each(|store| probe(node.transport(), StoreId(*store)));
+        let is_probing = pacing.underused_since.keys().any(|store| !pacing.is_due(*store, now));
+        let (took, is_idle) = (now.elapsed(), moves.is_empty() && !is_probing);
         for (group, (reason, successors)) in moves {
             offer(&node, group, reason, &successors).await;
         }
@@ -176,7 +189,7 @@ async fn offer(node: &Node, group: GroupId, reason: Reason, successors: &[u64]) 
         Ok(()) if TRANSFERS.should_log() => {
             tracing::info!(%group, %to, ?reason, "transferring the leadership");
         }
-        Ok(()) => {}
+        Ok(()) => tracing::debug!(%group, %to, ?reason, "transferring the leadership"),
         Err(error) => tracing::debug!(%group, %error, "cannot transfer the leadership yet"),
     }
 }
@@ -236,6 +249,18 @@ mod tests {
         assert!(pacing.take_due(groups(0), at(200)).is_empty());
         assert_eq!(pacing.take_due(groups(1), at(201)), groups(1));
         assert_eq!(pacing.take_due(groups(1), at(202)), groups(1));
+    }
+
+    #[test]
+    fn each_store_waits_for_the_balance_from_its_own_return() {
+        let (mut pacing, start) = (Pacing::default(), Instant::now());
+        let rounds = [vec![2], vec![2], vec![2, 3], vec![2], vec![2, 3], vec![2, 3], vec![3]];
+        let due = (0..).zip(rounds).map(|(round, stores)| {
+            let now = start + BALANCE_INTERVAL * round;
+            pacing.note_underused(stores, now);
+            [2, 3].map(|store| u8::from(pacing.is_due(store, now)))
+        });
+        assert_eq!(Vec::from_iter(due), [[0, 0], [0, 0], [1, 0], [1, 0], [1, 0], [1, 0], [0, 1]]);
     }
 
     #[test]

@@ -88,11 +88,12 @@ impl View {
         choose(&leader, &others, self.trusts_latencies)
     }
 
-    /// Returns whether any store leads so few groups that the balance might move one there.
-    pub(super) fn is_uneven(&self) -> bool {
-        self.stores.values().any(|other| {
-            other.may_take_over && other.health.is_responsive() && is_uneven(self.leads(), other.leads)
-        })
+    /// Returns the stores that lead so few groups that the balance might move one there.
+    pub(super) fn underused(&self) -> Vec<u64> {
+        let is_fit =
+            |it: &&Candidate| it.may_take_over && it.health.is_responsive() && !it.health.has_late_probes;
+        let fit = self.stores.values().filter(is_fit);
+        fit.filter(|other| is_uneven(self.leads(), other.leads)).map(|other| other.store).collect()
     }
 
     /// Returns the number of groups that this store leads.
