@@ -32,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Request, Response};
+use http_body::Body as _;
 use pontoon_cluster::StoreHandle;
 use pontoon_cluster::dormant;
 use pontoon_http2::EncodedHead;
@@ -167,7 +168,15 @@ impl Forwarder {
             // The local service tells the client that the keyspace is unknown.
             (_, Route::Starting | Route::Unknown(_) | Route::NotOpen(_)) => None,
         };
-        Box::pin(async move { shared.serve_here(found, inner, request).await })
+        let is_detour = methods::of(&request).resumption.is_some() && hops(request.headers()) > 1;
+        let watched = found.as_ref().filter(|_| is_detour).map(|FoundKeyspace(keyspace)| keyspace.group());
+        Box::pin(async move {
+            let response = shared.serve_here(found, inner, request).await;
+            match watched.filter(|_| !response.body().is_end_stream()) {
+                Some(group) => response.map(|body| resume::while_serving(shared, group, body)),
+                None => response,
+            }
+        })
     }
 
     /// Forwards a unary call whose `message` has arrived. `encoded` has the headers of `request`, from [`Upstream::encode`], and
@@ -320,7 +329,9 @@ impl Shared {
             if hops(request.headers()) >= HOPS_MAX {
                 return Route::NotOpen(name.to_owned());
             }
-            upstream(self.ranked(request, name, connection()).iter().map(|it| it.store).collect())
+            // The origin's report that it is cut off may arrive later than its call.
+            let (ranked, origin) = (self.ranked(request, name, connection()), resume::origin(request));
+            upstream(ranked.iter().map(|it| it.store).filter(|store| Some(*store) != origin).collect())
         });
         // Route a request with a malformed keyspace name locally: the service rejects it.
         route.unwrap_or(Route::Local(None))

@@ -7,6 +7,7 @@
 //!
 //! | file | job |
 //! |---|---|
+//! | `resume/detour.rs` | ends an attempt that has gone through a store without a replica |
 //! | `resume/failures.rs` | chooses among the replicas by the call's recent failures |
 //! | `resume/framing.rs` | holds back incomplete messages |
 //! | `resume/progress.rs`, `resume/watch.rs` | follow a call's messages, and build the requests that continue it |
@@ -14,6 +15,7 @@
 //! | `resume/requests.rs` | lends the client's requests to the current attempt |
 //! | `resume/metadata.rs` | tells another store which attempt it serves |
 
+mod detour;
 mod failures;
 mod framing;
 mod metadata;
@@ -47,8 +49,10 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::util::BoxCloneService;
 
+pub(super) use self::detour::while_serving;
 use self::failures::Failures;
 use self::framing::Framer;
+pub(super) use self::metadata::origin;
 use self::progress::{KeepAlives, Observation, Progress, Wait};
 use self::replay::Replay;
 use self::requests::Requests;
@@ -315,6 +319,7 @@ impl Call {
             }
             Target::Remote(store) => {
                 metadata::write(self.resumable, &mut request);
+                metadata::write_origin(shared.store.node.store(), &mut request);
                 forward(shared, Upstream { name, stores: vec![*store] }, request).boxed()
             }
         };

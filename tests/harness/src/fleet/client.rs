@@ -221,10 +221,10 @@ impl Client {
         let deadline = Instant::now() + PATIENCE;
         while !holds(&self.state()) {
             if Instant::now() >= deadline {
+                let (name, keyspace) = (&self.name, &self.keyspace);
                 return Err(format!(
-                    "{} has waited too long for {what}: {:?}",
-                    self.name,
-                    self.state().breaks
+                    "{name} of {keyspace} has waited too long for {what}: {:?}",
+                    self.state()
                 ));
             }
             sleep(Duration::from_millis(50)).await;

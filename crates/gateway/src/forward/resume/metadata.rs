@@ -3,11 +3,25 @@
 
 use http::{HeaderValue, Request};
 use pontoon_kv::internal::Resumable;
+use pontoon_raft_core::types::StoreId;
 
+use crate::access::callers::hops;
 use crate::access::forwarded_identity::ForwardedIdentity;
 
 /// The value is `LEASE` for a first attempt, and otherwise `LEASE,POSITION,AGE_SECONDS`.
 const RESUMABLE: &str = "pontoon-resumable";
+/// The id of the store that the client has called.
+const ORIGIN: &str = "pontoon-resumed-by";
+
+pub(super) fn write_origin<B>(store: StoreId, request: &mut Request<B>) {
+    request.headers_mut().insert(ORIGIN, store.0.into());
+}
+
+/// Returns the store that resumes a forwarded call. It has already passed over its own replica.
+pub(in crate::forward) fn origin<B>(request: &Request<B>) -> Option<StoreId> {
+    let value = request.headers().get(ORIGIN).filter(|_| hops(request.headers()) > 0)?;
+    value.to_str().ok()?.parse().ok().map(StoreId)
+}
 
 pub(super) fn write<B>(resumable: Resumable, request: &mut Request<B>) {
     let Resumable { lease, position, age_seconds } = resumable;
