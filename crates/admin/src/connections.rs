@@ -25,7 +25,7 @@ impl Connections for AdminService {
     ) -> Result<Response<ShedConnectionsResponse>, Status> {
         let (amount, store) = (amount(request.get_ref())?, self.resolve_store(&request.get_ref().store)?);
         if store.id() == self.store.node.store() {
-            let caller = request.extensions().get::<ConnectionInfo>().and_then(|info| info.remote);
+            let caller = request.extensions().get::<ConnectionInfo>().map(|info| info.belongings.id());
             let shed = self.connections.shed(amount, caller);
             return Ok(Response::new(ShedConnectionsResponse { name: store.name, ..shed }));
         }

@@ -21,7 +21,18 @@ impl fmt::Debug for ConnectionState {
     }
 }
 
+/// Tells an open connection from all other open ones. The client's address does not: a machine can use one port for
+/// connections to several listeners.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionId(usize);
+
 impl ConnectionState {
+    /// Returns the connection's id. A later connection may reuse it once this one has closed.
+    #[must_use]
+    pub fn id(&self) -> ConnectionId {
+        ConnectionId(Arc::as_ptr(&self.kept).addr())
+    }
+
     /// Stores the result of `make` under `key`, unless the key already has a value.
     ///
     /// # Errors

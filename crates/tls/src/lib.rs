@@ -76,7 +76,7 @@ pub use coalesce::{Coalesced, Flusher, coalesce_writes};
 pub use connect::{ClientTls, ConnectError, HANDSHAKE_MAX, Stream, connector, dial, local_connector};
 pub use connection_info::ConnectionInfo;
 pub use connection_limit::ConnectionLimit;
-pub use connection_state::ConnectionState;
+pub use connection_state::{ConnectionId, ConnectionState};
 pub use crypto::{crypto_library, provider};
 pub use eviction::EvictionHandle;
 pub use files::{Certificate, TlsError};

@@ -165,7 +165,7 @@ pub(crate) async fn serve(
             let account = Account::for_accepted(connection.io.eviction_handle(), Arc::clone(&state.pools));
             if connection.ready.starts_with(PREFACE) {
                 let (rules, info) = (state.rules, connection.io.connect_info());
-                let dismissal = Arc::new(Dismissal::new(info.remote));
+                let dismissal = Arc::new(Dismissal::new(info.belongings.id()));
                 let _listed =
                     state.open.as_ref().map(|open| open.list(account.connection(), Arc::clone(&dismissal)));
                 let client = Client {
@@ -192,7 +192,6 @@ pub(crate) async fn serve(
 
 /// Serves the connections of a peer listener until `stop`, and waits until they are done. It uses tonic's server, as
 /// library users do.
-#[must_use]
 pub fn serve_peers(
     connections: BoxStream<'static, io::Result<ClientStream>>,
     services: Routes,

@@ -10,12 +10,12 @@
 //! - The store stops or cannot serve, or an operator sheds the connection (`listener/open_connections.rs`). Watch and keep-alive streams
 //!   then end too, because they would hold the connection open. etcd's clients resume them.
 
-use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use http::{HeaderMap, Response};
 use pontoon_proto::metadata::{AS_LEADER, FENCED, FORWARDED, KEYSPACE, NOT_SERVED};
+use pontoon_tls::ConnectionId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -36,8 +36,7 @@ pub(crate) struct Dismissal {
     streams_end: CancellationToken,
     /// Whether the client has dialled a name that several stores share. Its first request tells.
     pub(super) is_movable: OnceLock<bool>,
-    /// The client's address.
-    pub(super) remote: Option<SocketAddr>,
+    pub(super) connection: ConnectionId,
 }
 
 /// Whether a response says that another cluster may serve the keyspace.
@@ -46,8 +45,8 @@ pub(crate) fn is_not_served<B>(response: &Response<B>) -> bool {
 }
 
 impl Dismissal {
-    pub(super) fn new(remote: Option<SocketAddr>) -> Self {
-        Self { remote, ..Self::default() }
+    pub(super) fn new(connection: ConnectionId) -> Self {
+        Self { connection, ..Self::default() }
     }
 
     /// Ends the connection if another cluster may serve this request, unless the client is another store.

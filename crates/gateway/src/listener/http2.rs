@@ -211,14 +211,13 @@ impl Handler for Client {
                     }
                 }
             });
-            let (response, answer) = admission::scope(Arc::clone(&account), unsent).await?;
+            let (mut response, answer) = admission::scope(Arc::clone(&account), unsent).await?;
             if account.lacks_connection() {
                 dismissal.shed();
             }
             dismissal.observe(head.request().headers(), &response);
-            let mut response =
-                if head.is_resumable { dismissal.end_with_connection(response) } else { response };
             if head.is_resumable {
+                response = dismissal.end_with_connection(response);
                 response.extensions_mut().insert(KeepPace);
             }
             Some(answer.send(response).boxed())

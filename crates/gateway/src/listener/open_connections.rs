@@ -4,7 +4,6 @@
 //! streams. A store dismisses its connections gradually, because each costs another store a handshake.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use http::uri::Authority;
 use pontoon_cluster::StoreHandle;
 use pontoon_proto::v1::ShedConnectionsResponse;
 use pontoon_registry::{Registry, StoreRecord};
+use pontoon_tls::ConnectionId;
 use tokio::sync::watch;
 
 use crate::listener::dismissal::Dismissal;
@@ -133,13 +133,12 @@ impl ClientConnections {
         Self(OpenConnections::new(store.registry.clone()))
     }
 
-    /// Begins to dismiss the oldest connections that were dialled through a shared name, and reports them. The connection from
+    /// Begins to dismiss the oldest connections that were dialled through a shared name, and reports them. The connection
     /// `caller` stays, and is not counted.
     #[must_use]
-    pub fn shed(&self, amount: ShedAmount, caller: Option<SocketAddr>) -> ShedConnectionsResponse {
+    pub fn shed(&self, amount: ShedAmount, caller: Option<ConnectionId>) -> ShedConnectionsResponse {
         let mut open = self.0.lock();
-        let is_client =
-            |it: &Dismissal| it.is_movable.get().is_some() && (caller.is_none() || it.remote != caller);
+        let is_client = |it: &Dismissal| it.is_movable.get().is_some() && Some(it.connection) != caller;
         let (movable, direct): (Vec<u64>, Vec<u64>) =
             open.keys().filter(|id| is_client(&open[*id])).partition(|id| open[*id].is_movable());
         let count = match amount {

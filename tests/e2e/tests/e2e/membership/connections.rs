@@ -1,17 +1,21 @@
 //! Clients behind a load balancer: their connections stay where they are, and leave on a command or at a stop without a lost event.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use pontoon_harness::{Cluster, Open, retry};
+use pontoon_harness::{Cluster, Open, free_ports, get_request, retry};
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use tokio::net::{TcpListener, TcpStream};
+use pontoon_proto::v1::ShedConnectionsRequest;
+use pontoon_proto::v1::connections_client::ConnectionsClient;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 const CLIENTS: usize = 240;
 
@@ -129,4 +133,35 @@ async fn connections_stay_although_a_store_has_none_and_leave_on_a_command_or_at
     assert_eq!(cluster.wait_exit(0), Some(0));
     write(&cluster).await;
     assert!(tasks.try_join_next().is_none(), "a watcher has failed");
+}
+
+/// Opens a channel through a proxy, which connects to `target` from the address `source`.
+async fn channel_from(source: SocketAddr, target: &str) -> Channel {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("a socket option");
+    socket.bind(source).expect("a free port");
+    let mut server = socket.connect(target.parse().expect("an address")).await.expect("a listener");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let proxy = format!("http://{}", listener.local_addr().expect("an address"));
+    tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await.expect("a connection");
+        let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+    });
+    Endpoint::from_shared(proxy).expect("an address").connect().await.expect("a connection")
+}
+
+/// The kernel may give one port to connections with different destinations.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_shed_although_the_operator_calls_from_the_same_address_and_port() {
+    let ports = free_ports(2);
+    let (source, admin) = (SocketAddr::from(([127, 0, 0, 1], ports[0])), format!("127.0.0.1:{}", ports[1]));
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &["--listen-admin", &admin]);
+    cluster.put(0, "key", "value").await;
+    let mut client = KvClient::new(channel_from(source, &cluster.admin(0).address).await);
+    client.range(get_request("key")).await.expect("a get");
+
+    let mut operator = ConnectionsClient::new(channel_from(source, &admin).await);
+    let request = ShedConnectionsRequest { store: "n1".to_owned(), count: 0, percent: 100 };
+    let response = operator.shed_connections(request).await.expect("a response").into_inner();
+    assert_eq!((response.shed, response.kept), (1, 0));
 }
