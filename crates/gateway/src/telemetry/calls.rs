@@ -215,6 +215,8 @@ impl Call {
             if matches!(self.method.metric, Metric::Read | Metric::Write)
                 && self.keyspace.is_some()
                 && !self.is_excused
+                // This is the code of the alarm CORRUPT, which a tenant can raise itself.
+                && self.code != Code::DataLoss
             {
                 self.calls.experience.record(outcome);
             }
@@ -257,7 +259,7 @@ impl Call {
         // Log no status that a client can cause, or it could fill the log. The cause of UNAVAILABLE is logged where it occurs.
         let is_fault_of_store = match self.code {
             Code::Internal => self.cause.is_some(),
-            code => matches!(code, Code::Unknown | Code::Aborted | Code::DataLoss),
+            code => matches!(code, Code::Unknown | Code::Aborted),
         };
         if is_fault_of_store {
             let (service, name) = self.method.names();

@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use pontoon_harness::{Cli, Cluster, Open, retry};
+use pontoon_harness::{Cli, Cluster, Open, put_request, retry};
+use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use pontoon_proto::v1::HealthRequest;
+use pontoon_proto::v1::admin_client::AdminClient;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -28,6 +33,24 @@ async fn a_store_that_keeps_pausing_is_named_also_between_its_pauses() {
     let (status, problem) = retry("store-pauses", || async { reported(&cli, "store-pauses") }).await;
     assert_eq!((&status["healthy"], &problem["stores"]), (&false.into(), &["n3"].into()), "{status}");
     event(&cli, &[], "store-paused", "n3 did not run for").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn puts_that_a_tenants_alarm_rejects_are_no_failures_of_the_store() {
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
+    cluster.leader(&[0]).await;
+    let (channel, mut kv) = (cluster.channel(0).await, cluster.kv(0).await);
+    kv.put(put_request("k", "v")).await.expect("writes");
+    let raise =
+        AlarmRequest { action: AlarmAction::Activate.into(), alarm: AlarmType::Corrupt.into(), member_id: 1 };
+    MaintenanceClient::new(channel.clone()).alarm(raise).await.expect("raises");
+    for _ in 0..10 {
+        assert_eq!(kv.put(put_request("k", "v")).await.expect_err("rejected").code(), tonic::Code::DataLoss);
+    }
+    let health = AdminClient::new(channel).health(HealthRequest::default()).await.expect("answers");
+    let intervals = &health.get_ref().reports[0].symptoms.as_ref().expect("symptoms").calls;
+    let (calls, failed) = intervals.iter().fold((0, 0), |sum, it| (sum.0 + it.calls, sum.1 + it.failed));
+    assert_eq!((calls > 0, failed, cluster.log(0).matches("Put failed").count()), (true, 0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
