@@ -16,8 +16,8 @@ use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
 use crate::format::batch::Builder;
-use crate::format::envelope::Header;
 use crate::format::envelope::tests::bucket;
+use crate::format::envelope::{Header, wrap};
 use crate::format::segment::{self, Method, Segment, Summary};
 use crate::format::timeline::Sample;
 use crate::store::continuous::bucket_view::BucketView;
@@ -39,9 +39,8 @@ fn log_file(group: u64, after: u64, last: u64) -> Vec<u8> {
     CONTROLLED_LOG_MAGIC.iter().copied().chain(entries).collect()
 }
 
-/// Adds a backup of a log, taken at `second`, to the batch. It has the entries after `after` up to `last`,
-/// and is a full copy if `after` is `None`.
-fn add(batch: &mut Builder, group: u64, (after, last): (Option<u64>, u64), second: u64) {
+/// Describes a backup of a log, taken at `second`. It has the entries after `after` up to `last`, and is a full copy if `after` is `None`.
+fn backup((after, last): (Option<u64>, u64), second: u64) -> (Piece, Header) {
     let (moment, at_ms) = (|index| Moment { term: 1, index }, 1000 * second);
     let (kind, revision) = (if after.is_some() { Kind::Complete } else { Kind::Whole }, last.cast_signed());
     let piece = Piece {
@@ -53,12 +52,13 @@ fn add(batch: &mut Builder, group: u64, (after, last): (Option<u64>, u64), secon
         kind,
     };
     let timeline = vec![Sample { from_ms: at_ms, at_ms, revision, index: last }];
-    batch.add(
-        group,
-        piece,
-        &Header { timeline, ..Header::default() },
-        &log_file(group, after.unwrap_or(0), last),
-    );
+    (piece, Header { timeline, ..Header::default() })
+}
+
+/// Adds that [`backup`] to the batch.
+fn add(batch: &mut Builder, group: u64, (after, last): (Option<u64>, u64), second: u64) {
+    let (piece, header) = backup((after, last), second);
+    batch.add(group, piece, &header, &log_file(group, after.unwrap_or(0), last));
 }
 
 async fn put(bucket: &Bucket, segment: Segment, number: u64, batch: Builder) {
@@ -148,6 +148,37 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
     // of log 1, which a restore must refuse to use.
     let stale = restored(&bucket, 1, Until::Time(20_000)).await;
     assert!(stale.as_ref().is_err_and(|error| error.contains("does not reach back")), "{stale:?}");
+}
+
+#[tokio::test]
+async fn a_copy_that_is_pruned_during_a_verification_is_no_problem() {
+    let (bucket, group) = (bucket(), SavedGroup { id: 1, is_log: true, ..SavedGroup::default() });
+    let [_, _, newest] = put_copies(&bucket).await;
+    let survey = crate::survey(&bucket, 1).await.expect("listed");
+    prune(&bucket, 2500).await;
+    assert_eq!(survey.verify_objects(&bucket, &group).await, [""; 0]);
+
+    bucket.delete(vec![newest.clone()]).await.expect("deleted");
+    let problems = survey.verify_objects(&bucket, &group).await;
+    assert!(matches!(&problems[..], [problem] if problem.contains(&newest)), "{problems:?}");
+}
+
+/// Stores full copies of log 1 at the seconds 1, 2 and 3, each as an object of its own. Returns their names.
+async fn put_copies(bucket: &Bucket) -> [String; 3] {
+    let mut names = Vec::new();
+    for second in 1..=3 {
+        let (piece, header) = backup((None, second), second);
+        let name = piece.copy(1);
+        bucket.put(&name, wrap(&name, &header, &log_file(1, 0, second))).await.expect("stored");
+        names.push(name);
+    }
+    names.try_into().expect("three names")
+}
+
+async fn prune(bucket: &Bucket, cutoff_ms: u64) {
+    let bucket_view = BucketView::check(bucket, u64::MAX, Duration::ZERO).await.expect("loaded");
+    // With the default registry, pruning treats no group as deleted.
+    pruning::prune(bucket, &Registry::default(), &bucket_view, cutoff_ms).await.expect("pruned");
 }
 
 #[tokio::test]

@@ -19,6 +19,8 @@ use crate::reader::stored::{Location, Locations, Stored};
 use crate::store::continuous::pruning;
 
 const CONCURRENT_CHECKS: usize = 8;
+/// The number of times that a listing is repeated because a store has pruned the backup meanwhile.
+const RELISTINGS_MAX: usize = 2;
 
 /// A contiguous range of restore points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,15 +56,22 @@ pub struct Survey {
 
 impl Survey {
     /// Downloads and decodes the group's backups that are objects of their own ([`Self::pieces`]). Returns
-    /// one message for each that fails.
+    /// one message for each that fails, unless a store has pruned it since the listing.
     pub async fn verify_objects(&self, bucket: &Bucket, group: &SavedGroup) -> Vec<String> {
         let check = async |piece: &(Piece, u64)| {
             let point =
                 RestorePoint { locations: self.locations.clone(), ..RestorePoint::end_of(vec![*piece]) };
-            assemble(bucket, group, &point, std::io::sink()).await.err()
+            let error = assemble(bucket, group, &point, std::io::sink()).await.err()?;
+            (!self.is_pruned(bucket, group.id, &piece.0).await).then_some(error)
         };
         let checked = stream::iter(&self.pieces).map(check).buffered(CONCURRENT_CHECKS);
         checked.filter_map(async |error| error.map(|error| error.to_string())).collect().await
+    }
+
+    /// Whether the piece's object is gone, and old enough for that. A store records the cutoff before it deletes objects.
+    async fn is_pruned(&self, bucket: &Bucket, group: u64, piece: &Piece) -> bool {
+        bucket.read(&self.locations.name(group, piece)).await.is_err_and(|error| error.is_missing())
+            && pruning::cutoff_ms(bucket).await.is_ok_and(|cutoff_ms| piece.at_ms <= cutoff_ms)
     }
 }
 
@@ -124,8 +133,20 @@ impl Inventory {
     /// # Errors
     /// The bucket cannot be read.
     pub async fn load(bucket: &Bucket) -> Result<Self, BucketError> {
+        let mut inventory = Self::list(bucket, pruning::cutoff_ms(bucket).await?).await?;
+        // By an outdated cutoff, the objects that were pruned during the listing would look like a gap.
+        for _ in 0..RELISTINGS_MAX {
+            let cutoff_ms = pruning::cutoff_ms(bucket).await?;
+            if cutoff_ms == inventory.cutoff_ms {
+                break;
+            }
+            inventory = Self::list(bucket, cutoff_ms).await?;
+        }
+        Ok(inventory)
+    }
+
+    async fn list(bucket: &Bucket, cutoff_ms: u64) -> Result<Self, BucketError> {
         let (mut groups, mut problems) = (BTreeMap::<u64, Spans>::new(), Vec::new());
-        let cutoff_ms = pruning::cutoff_ms(bucket).await?;
         let segments = segment::list(bucket).await?.into_iter();
         let segments =
             segments.map(|(segment, has_index)| (segment, Method::CheckedIndex.if_indexed(has_index)));
