@@ -4,7 +4,7 @@
 //! DIR/ca/            ca.pem ca.key peer-ca.pem peer-ca.key
 //! DIR/stores/NAME/   pontoon.toml ca.pem store.pem store.key peer-ca.pem peer.pem peer.key
 //! DIR/admin/         pontoon.toml ca.pem admin.pem admin.key
-//! DIR/prometheus/    prometheus.yml alerts.yaml
+//! DIR/prometheus/    prometheus.yml alerts.yaml stores/NAME.json
 //! DIR/haproxy.cfg
 //! ```
 //!
@@ -24,6 +24,7 @@ use pontoon_common::{HostPort, UsageError, random_u64, store_name};
 use pontoon_tls::issue::{Ca, LIFETIME_MAX};
 use serde::Serialize;
 
+use self::services::ServiceFiles;
 use crate::setup::ca_rotation::{self, Step, ca_name};
 use crate::setup::existing;
 use crate::setup::key_files::{chown, read, write, write_pair};
@@ -472,7 +473,7 @@ struct Written {
     /// The backup's encryption key.
     backup_key: Option<PathBuf>,
     /// The configurations of the load balancer and of Prometheus, if this run has written them.
-    service_files: Vec<PathBuf>,
+    service_files: Option<ServiceFiles>,
 }
 
 #[derive(Serialize)]
@@ -503,7 +504,10 @@ fn write_files(args: &InitArgs, dir: &Path, others: &[StoreSpec]) -> anyhow::Res
         lifetime: args.valid_for.or_else(earlier_lifetime).unwrap_or(LIFETIME_DEFAULT),
     };
     let (mut updated, mut given_key) = (Vec::new(), Vec::new());
+    let mut service_files = None;
     if args.add {
+        // This can refuse the user's edits, so it comes first: a second run would not list the stores that the first has changed.
+        service_files = ServiceFiles::extend(dir, &args.stores)?;
         setup.write_store_certificates()?;
         setup.write_store_configs(others, args.open_metrics)?;
         setup.add_admin_endpoints()?;
@@ -516,15 +520,9 @@ fn write_files(args: &InitArgs, dir: &Path, others: &[StoreSpec]) -> anyhow::Res
         setup.write_admin_config()?;
     }
     // A trial on loopback needs neither service, and an orchestrator, which runs `--if-missing`, has its own.
-    let is_new = !(args.renews() || args.only_adds_backup() || args.if_missing);
-    let has_services = match args.add {
-        true => dir.join(services::HAPROXY).exists(),
-        false => is_new && !all.iter().any(|store| store.client.is_loopback()),
-    };
-    let mut service_files = Vec::new();
-    if has_services {
-        services::write_all(dir, &[others, &args.stores].concat())?;
-        service_files = vec![dir.join(services::HAPROXY), dir.join(services::PROMETHEUS)];
+    let is_new = !(args.add || args.renews() || args.only_adds_backup() || args.if_missing);
+    if is_new && !all.iter().any(|store| store.client.is_loopback()) {
+        service_files = Some(ServiceFiles::create(dir, &all)?);
     }
     // A renewal changes no configuration by itself, and also works for a store that has no file here.
     let has_backup = if args.renews() && args.backup_to.is_none() {
@@ -612,14 +610,7 @@ fn next_steps(args: &InitArgs, dir: &Path, written: &Written) -> String {
     if let Some(rotated) = args.rotate_ca {
         return format!("The stores:\n{stores}\nWait 5 seconds for the reload. {}", rotated.next());
     }
-    let services = match &written.service_files[..] {
-        [balancer, monitoring] => format!(
-            "For one endpoint, give {} to HAProxy. For monitoring, give the files in {} to Prometheus.\n",
-            balancer.display(),
-            monitoring.display()
-        ),
-        _ => String::new(),
-    };
+    let services = written.service_files.as_ref().map_or_else(String::new, ServiceFiles::advice);
     format!(
         "Keep {} private: its keys can issue any credential.\n\nThe stores:\n{stores}\n{backup}{services}\nThen, as the admin:\n  \
          export PONTOON_CONFIG={}\n  pontoon status",
@@ -641,7 +632,8 @@ pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> 
         return crate::online(renewal::run(&dir, renew));
     }
     if let Some(step) = args.rotate_ca {
-        crate::online(step.check_stores(&dir.join("ca"), global))?;
+        // A failure is an error, never an exit code.
+        let _ = crate::online(step.check_stores(&dir.join("ca"), global))?;
         step.apply(&dir.join("ca"))?;
     }
     global.output.print(&write_files(args, &dir, &others)?, |written| next_steps(args, &dir, written))?;

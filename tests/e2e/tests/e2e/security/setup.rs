@@ -104,6 +104,26 @@ fn a_backup_is_added_later_and_reaches_new_stores_with_the_same_key() {
     assert!(files.init().run(&["--renew"]).contains("n1/* except backup.key"));
 }
 
+#[test]
+fn a_store_is_added_after_a_refused_load_balancer_file_is_moved_away() {
+    let (files, add) = (Files::new(), ["--add", "n3=10.0.0.3"]);
+    files.init().run(&["n1=10.0.0.1", "n2=10.0.0.2"]);
+    std::fs::write(files.path("haproxy.cfg"), "frontend etcd\n").expect("written");
+    let contents = || {
+        let paths = pontoon_harness::files(files.0.path(), "").into_iter();
+        paths.map(|path| (std::fs::read(&path).expect("a file"), path)).collect::<Vec<_>>()
+    };
+    let before = contents();
+    assert!(files.init().fail(&add).contains("move the file away"));
+    assert!(contents() == before, "the refused command has changed a file");
+
+    std::fs::remove_file(files.path("haproxy.cfg")).expect("removed");
+    let steps = files.init().run(&add);
+    assert_eq!(steps.matches("its configuration has changed").count(), 2, "{steps}");
+    assert!(steps.contains("to your load balancer") && !files.path("haproxy.cfg").exists(), "{steps}");
+    assert!(files.read("prometheus/stores/n3.json").contains("10.0.0.3:2379"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_connects_with_the_files_of_operator_add_alone() {
     let (files, elsewhere) = (Files::new(), Files::new());
