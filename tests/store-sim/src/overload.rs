@@ -32,6 +32,9 @@ const MODEST_CLIENTS: usize = GREEDY_CLIENTS / 4;
 const QUIET_PUTS_PER_SECOND: u64 = 10;
 const WARM_UP: Duration = Duration::from_secs(2);
 const MEASURED_SECONDS: u64 = 2;
+/// When the stores' windows change, the waiting clients move to another store, which adds up to [`GREEDY_CLIENTS`] puts to one
+/// tenant's count. The shares are measured over many times as many puts.
+const SHARES_SECONDS: u64 = 6;
 /// An overload leaves a backlog of about this many seconds of the capacity, which is several timeouts.
 const BACKLOG_SECONDS: u64 = 2;
 /// The steady load takes half of the capacity, so a perfect store needs twice [`BACKLOG_SECONDS`].
@@ -61,7 +64,7 @@ pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &Operator) -> anyhow
     cluster.stores().into_iter().for_each(|store| cluster.drive(store).limit_log(Some(LOG_BYTES_PER_MS)));
 
     let clients = greedy.closed_loop(MODEST_CLIENTS / 3);
-    let [alone] = measure([greedy], WARM_UP / 4).await;
+    let [alone] = measure([greedy], WARM_UP / 4, MEASURED_SECONDS).await;
     let capacity = alone.total() / MEASURED_SECONDS;
     ensure!(capacity > 0, "a busy tenant is not served");
     drop(clients);
@@ -83,20 +86,20 @@ fn busy_stores(cluster: &Cluster) -> usize {
     loads.filter(|load| *load == background::Load::Busy).count()
 }
 
-/// Samples the load signal during a warm-up and a measurement. Returns how often all stores were busy.
-async fn count_busy_samples(cluster: &Cluster) -> u32 {
-    let mut busy = 0;
+/// Samples the load signal during a warm-up and [`MEASURED_SECONDS`]. Returns the number of busy stores in each sample.
+async fn sample_busy_stores(cluster: &Cluster) -> Vec<usize> {
+    let mut busy = Vec::new();
     for _ in 0..LOAD_SAMPLES {
         sleep((WARM_UP + Duration::from_secs(MEASURED_SECONDS)) / LOAD_SAMPLES).await;
-        busy += u32::from(busy_stores(cluster) == cluster.stores().len());
+        busy.push(busy_stores(cluster));
     }
     busy
 }
 
-async fn measure<const N: usize>(loads: [&Arc<Load>; N], warm_up: Duration) -> [Sample; N] {
+async fn measure<const N: usize>(loads: [&Arc<Load>; N], warm_up: Duration, seconds: u64) -> [Sample; N] {
     sleep(warm_up).await;
     loads.iter().for_each(|load| drop(load.take_sample()));
-    sleep(Duration::from_secs(MEASURED_SECONDS)).await;
+    sleep(Duration::from_secs(seconds)).await;
     loads.map(|load| load.take_sample())
 }
 
@@ -127,7 +130,7 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
         quiet.open_loop(QUIET_PUTS_PER_SECOND),
     );
     let ([of_greedy, of_modest, of_quiet], busy) =
-        tokio::join!(measure(loads, WARM_UP), count_busy_samples(cluster));
+        tokio::join!(measure(loads, WARM_UP, SHARES_SECONDS), sample_busy_stores(cluster));
     let p90 = of_quiet.p90();
     // Little's law gives the latency behind all requests of the busy tenants.
     let in_fifo = Duration::from_secs((GREEDY_CLIENTS + MODEST_CLIENTS) as u64) / capacity as u32;
@@ -137,7 +140,7 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
         p90 < in_fifo / 2,
         format!("p90 {p90:?}, and {in_fifo:?} in a FIFO queue"),
     );
-    let rate = (of_greedy.total() + of_modest.total()) / MEASURED_SECONDS;
+    let rate = (of_greedy.total() + of_modest.total()) / SHARES_SECONDS;
     require(
         cluster,
         "a busy tenant keeps its share",
@@ -147,12 +150,13 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
             of_greedy.puts, of_modest.puts, of_greedy.failures
         ),
     );
-    // The clients can pile up at one store, which briefly empties the queue of another.
+    // The clients can pile up at one store, which briefly empties the queue of another. The store where they wait is always busy.
+    let all_busy = busy.iter().filter(|stores| **stores == cluster.stores().len()).count();
     require(
         cluster,
         LOAD_SIGNAL,
-        10 * busy >= 9 * LOAD_SAMPLES,
-        format!("all stores are busy in {busy} of {LOAD_SAMPLES} samples under overload"),
+        !busy.contains(&0) && 10 * all_busy >= 9 * busy.len(),
+        format!("the busy stores in each sample under overload: {busy:?}"),
     );
     require(
         cluster,

@@ -101,8 +101,7 @@ fn check_ownership(scenario: Scenario, event: &str) {
     let run = |seed| simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
     let mut reports = std::iter::once(first).chain((2..=10).map(run));
     assert!(reports.any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
-    // In a move, the forced command does harm in only about one schedule of ten.
-    let failure = (1..=60)
+    let failure = (1..=10)
         .find_map(|seed| simulation(seed).force_secretly(true).run().err())
         .expect("a check finds the fault");
     let properties = ["one cluster at a time acknowledges writes", "no acknowledged write is lost"];

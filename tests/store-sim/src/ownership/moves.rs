@@ -52,8 +52,13 @@ pub(super) async fn operate(clusters: &Clusters, is_forced: bool) {
                 world.pick([Command::Move, Command::Move, Command::Move, Command::CopyOnly, cancel]);
             let from = usize::from(!is_forced && world.chance(500));
             let lifetime = world.millis(0, world.pick([400, 1_500, 10_000]).unwrap_or_default());
-            if timeout(lifetime, run(clusters, from, command.unwrap_or(cancel))).await.is_err() {
-                world.event("command killed", format_args!("after {lifetime:?}"));
+            match timeout(lifetime, run(clusters, from, command.unwrap_or(cancel))).await {
+                Err(_) => world.event("command killed", format_args!("after {lifetime:?}")),
+                // A forced cancellation does harm only once the target serves the keyspace.
+                Ok(Ok(MoveStage::Moved)) if clusters.forces_secretly => {
+                    drop(run(clusters, from, cancel).await);
+                }
+                Ok(_) => {}
             }
         }
     };

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{BRIEF_OUTAGE, BUSY_KEYSPACES, FAULT_DURATION, OUTAGE_MAX, Run, is_brief, keyspace};
 use crate::liveness::eventually;
+use crate::operator::REPLICAS;
 use crate::quorum_loss::{confirm, until_finished};
 use crate::tenant::Tenant;
 
@@ -125,7 +126,13 @@ impl Run<'_> {
             self.create(3).await;
         }
         self.settle().await?;
-        let store = self.victim()?;
+        // A keyspace with two replicas would have no leader until the store returns, and could then elect it.
+        let voters =
+            (0..self.groups.len()).map(|number| self.voters(number)).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut store = self.victim()?;
+        while voters.iter().any(|voters| voters.len() < REPLICAS && voters.contains(&store)) {
+            store = self.victim()?;
+        }
         world.event("fault", format_args!("store {store} loses packets"));
         cluster.end(store, Exit::Process);
         sleep(FAULT_DURATION).await;
