@@ -415,12 +415,11 @@ pub struct KeyspaceSettings {
     /// Absent: the stores' --auto-compaction-retention applies.
     #[prost(message, optional, tag = "3")]
     pub auto_compaction: ::core::option::Option<AutoCompaction>,
-    /// Whether each write records its authenticated identity and time. Stores before 0.2.0 know only
-    /// `KeyspaceLimits.record_authors`.
+    /// Whether each write records its authenticated identity and time.
     #[prost(bool, tag = "4")]
     pub record_authors: bool,
     /// The keyspace whose shard this one is; empty if it is none. A shard's name is that of its parent, a hyphen, and a
-    /// suffix without hyphens. Setting it needs the cluster version 0.4.
+    /// suffix without hyphens.
     #[prost(string, tag = "5")]
     pub shard_of: ::prost::alloc::string::String,
 }
@@ -668,15 +667,14 @@ pub struct Replay {
     /// `records` has all leases and users, and all others are removed.
     #[prost(bool, tag = "6")]
     pub all_leases_and_users: bool,
-    /// A part of a `retained` list that exceeds one request. It needs the cluster version 0.4.
+    /// A part of a `retained` list that exceeds one request.
     #[prost(message, optional, tag = "7")]
     pub retained_range: ::core::option::Option<RetainedRange>,
-    /// A Raft term that the source has reported to its clients. The keyspace reports greater ones. It is ignored below the cluster
-    /// version 0.4.
+    /// A Raft term that the source has reported to its clients. The keyspace reports greater ones.
     #[prost(uint64, tag = "8")]
     pub term: u64,
-    /// `records` come from a saved keyspace. A version whose predecessor was compacted then keeps the reference to it, so that `HashKV`
-    /// equals that of the source. It is ignored below the cluster version 0.4.
+    /// `records` come from a saved keyspace. A version whose predecessor was compacted then keeps the reference to it, so
+    /// that `HashKV` equals that of the source.
     #[prost(bool, tag = "9")]
     pub is_saved: bool,
 }
@@ -737,7 +735,7 @@ pub struct FollowResponse {
     /// The progress of the restore.
     #[prost(message, optional, tag = "1")]
     pub restore: ::core::option::Option<UnfinishedRestore>,
-    /// The request had a `Replay.retained_range`, which stores before 0.4.0 ignore.
+    /// The request had a `Replay.retained_range`.
     #[prost(bool, tag = "2")]
     pub applied_range: bool,
 }
@@ -757,7 +755,7 @@ pub struct OpenResponse {
     /// The keyspace's revision.
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// Its size in bytes. Since 0.4.0.
+    /// Its size in bytes.
     #[prost(uint64, tag = "2")]
     pub size_bytes: u64,
     /// Its quota in bytes; 0 if it has none.
@@ -1093,7 +1091,7 @@ pub mod restore_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/Rewrite").await
         }
-        /// Hashes a keyspace in the `Follow` phase, as `Keyspaces.Changes` does for its source. Since 0.3.0.
+        /// Hashes a keyspace in the `Follow` phase, as `Keyspaces.Changes` does for its source.
         pub async fn hash_copy(
             &mut self,
             request: impl tonic::IntoRequest<super::HashCopyRequest>,
@@ -1103,8 +1101,8 @@ pub mod restore_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/HashCopy").await
         }
-        /// Records a step of the keyspace's move to another cluster, and returns the state after it. A step that the state
-        /// does not allow has no effect. Since 0.3.0.
+        /// Records a step of the keyspace's move to another cluster, and returns the state after it. A step that the state does
+        /// not allow has no effect.
         pub async fn hand_over(
             &mut self,
             request: impl tonic::IntoRequest<super::HandOverRequest>,
@@ -1167,7 +1165,7 @@ pub mod restore_server {
             &self,
             request: tonic::Request<super::RewriteRequest>,
         ) -> std::result::Result<tonic::Response<super::RewriteResponse>, tonic::Status>;
-        /// Hashes a keyspace in the `Follow` phase, as `Keyspaces.Changes` does for its source. Since 0.3.0.
+        /// Hashes a keyspace in the `Follow` phase, as `Keyspaces.Changes` does for its source.
         async fn hash_copy(
             &self,
             request: tonic::Request<super::HashCopyRequest>,
@@ -1175,8 +1173,8 @@ pub mod restore_server {
             tonic::Response<super::HashCopyResponse>,
             tonic::Status,
         >;
-        /// Records a step of the keyspace's move to another cluster, and returns the state after it. A step that the state
-        /// does not allow has no effect. Since 0.3.0.
+        /// Records a step of the keyspace's move to another cluster, and returns the state after it. A step that the state does
+        /// not allow has no effect.
         async fn hand_over(
             &self,
             request: tonic::Request<super::HandOverRequest>,
@@ -1993,11 +1991,10 @@ pub struct Keyspace {
     /// Absent if all settings are the defaults.
     #[prost(message, optional, tag = "31")]
     pub settings: ::core::option::Option<KeyspaceSettings>,
-    /// The number of its voters on stores that this store can reach; absent from stores of earlier
-    /// releases.
+    /// The number of its voters on stores that this store can reach.
     #[prost(uint32, optional, tag = "32")]
     pub replicas_live: ::core::option::Option<u32>,
-    /// The names of its shards, sorted. Since 0.4.0.
+    /// The names of its shards, sorted.
     #[prost(string, repeated, tag = "33")]
     pub shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether it is a log. Only calls that accept the name of a log return one. Since 0.5.0.
@@ -2059,7 +2056,7 @@ pub struct DescribeKeyspaceResponse {
     /// The revision up to which its history is compacted on this store.
     #[prost(int64, tag = "3")]
     pub compact_revision: i64,
-    /// The number of keys; absent if no replica responds, or its store runs an earlier release.
+    /// The number of keys; absent if no replica responds.
     #[prost(uint64, optional, tag = "4")]
     pub keys: ::core::option::Option<u64>,
     /// The size of its state on this store's disk, including its share of the reclaimable space.
@@ -2172,10 +2169,10 @@ pub struct DescribeLogResponse {
     /// The applied index of the group's Raft log on the responding store.
     #[prost(uint64, tag = "6")]
     pub applied: u64,
-    /// The index of the last trimmed entry; 0 if the log was never trimmed. Since 0.4.0.
+    /// The index of the last trimmed entry; 0 if the log was never trimmed.
     #[prost(uint64, tag = "7")]
     pub trimmed: u64,
-    /// The size of the log's snapshot; absent if it has none. Since 0.4.0.
+    /// The size of the log's snapshot; absent if it has none.
     #[prost(uint64, optional, tag = "8")]
     pub snapshot_bytes: ::core::option::Option<u64>,
     /// Whether the log rejects clients because a restore into it is unfinished. Since 0.5.0.
@@ -2498,13 +2495,13 @@ pub struct HealthResponse {
     /// The group that the request named.
     #[prost(message, optional, tag = "10")]
     pub group: ::core::option::Option<GroupHealth>,
-    /// Absent for owners, and from stores of earlier releases.
+    /// Absent for owners.
     #[prost(message, optional, tag = "13")]
     pub replication: ::core::option::Option<Replication>,
-    /// The diagnosis of the group that the request named. Absent from stores before 0.2.0.
+    /// The diagnosis of the group that the request named.
     #[prost(message, optional, tag = "30")]
     pub diagnosis: ::core::option::Option<GroupDiagnosis>,
-    /// The release whose formats and features the cluster uses, such as "0.3". Empty for owners, and from stores before 0.3.0.
+    /// The release whose formats and features the cluster uses, such as "0.5". Empty for owners.
     #[prost(string, tag = "14")]
     pub cluster_version: ::prost::alloc::string::String,
     /// The cluster version that all stores support, while an upgrade to it is not finalized.
@@ -2522,8 +2519,8 @@ pub struct HealthResponse {
     /// The cluster is a standby that has not been promoted completely.
     #[prost(bool, tag = "42")]
     pub is_standby: bool,
-    /// The keyspaces that were in steady use within the last hour, and that no responding store has served for 30 seconds. Absent
-    /// for owners, and from stores before 0.4.0.
+    /// The keyspaces that were in steady use within the last hour, and that no responding store has served for 30 seconds.
+    /// Absent for owners.
     #[prost(message, optional, tag = "90")]
     pub silent_keyspaces: ::core::option::Option<GroupSample>,
     /// The keyspaces that are open although the cluster has an admin. Absent for owners, and from stores before 0.5.0.
@@ -2683,7 +2680,7 @@ pub struct StoreHealth {
     /// The number of its replicas whose keyspace has moved to another cluster.
     #[prost(uint64, tag = "56")]
     pub moved_replicas: u64,
-    /// Absent without a continuous backup, and from stores before 0.3.0.
+    /// Absent without a continuous backup.
     #[prost(message, optional, tag = "57")]
     pub upload_mark: ::core::option::Option<UploadMark>,
     /// Absent until the store has found the cluster's history in the bucket, and from stores before 0.5.0.
@@ -2696,13 +2693,12 @@ pub struct StoreHealth {
     /// admin token. `self_report` has them with their kinds.
     #[prost(string, tag = "27")]
     pub exposed: ::prost::alloc::string::String,
-    /// Absent for owners, and from stores before 0.4.0.
+    /// Absent for owners.
     #[prost(message, optional, tag = "90")]
     pub self_report: ::core::option::Option<SelfReport>,
-    /// The size of the state of all its groups; absent from stores of earlier releases.
+    /// The size of the state of all its groups.
     #[prost(message, optional, tag = "28")]
     pub size: ::core::option::Option<StateSize>,
-    /// Absent from stores of earlier releases.
     #[prost(message, optional, tag = "29")]
     pub damage: ::core::option::Option<DamageHealth>,
     /// The requests of its clients to the named keyspace, and to up to 100 keyspaces with the most
@@ -2813,8 +2809,8 @@ pub struct PromotionCheck {
     /// The keyspaces whose lag is unknown, because their copies are not loaded.
     #[prost(string, repeated, tag = "6")]
     pub unloaded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The keyspaces that a forced promotion would omit, or serve without writes that the primary has uploaded, each with the
-    /// reason. Since 0.4.0.
+    /// The keyspaces that a forced promotion would omit, or serve without writes that the primary has uploaded, each with
+    /// the reason.
     #[prost(btree_map = "string, string", tag = "7")]
     pub losses: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -2908,8 +2904,8 @@ pub struct UploadMark {
     /// Changes whenever the store has added an object to the backup.
     #[prost(fixed64, tag = "1")]
     pub value: u64,
-    /// The greatest group id in the lists of groups that the store has uploaded; 0 if it has uploaded none. A restore or a standby
-    /// finds a group only in such a list. Absent from stores before 0.4.0.
+    /// The greatest group id in the lists of groups that the store has uploaded; 0 if it has uploaded none. A restore or a
+    /// standby finds a group only in such a list.
     #[prost(uint64, optional, tag = "2")]
     pub last_listed_group: ::core::option::Option<u64>,
 }
@@ -2968,8 +2964,7 @@ pub struct CertificateHealth {
     /// The start of the validity of the certificate that expires first.
     #[prost(uint64, tag = "4")]
     pub begins_ms: u64,
-    /// The SHA-256 digests of the public keys of the CAs that the listener trusts. Empty if it asks for no certificates, and from
-    /// stores before 0.3.0.
+    /// The SHA-256 digests of the public keys of the CAs that the listener trusts. Empty if it asks for no certificates.
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub trusted_cas: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The same for the CAs among those that verify its own certificate, and for the intermediate CAs of that certificate.
@@ -3020,8 +3015,8 @@ pub struct Latency {
     /// every four buckets. Trailing empty buckets are omitted.
     #[prost(uint64, repeated, tag = "7")]
     pub steps: ::prost::alloc::vec::Vec<u64>,
-    /// The latency of the fifth slowest operation in the window, in microseconds. Unlike the p99 of a
-    /// few operations, it ignores a single stall. Stores before 0.2.0 do not set it.
+    /// The latency of the fifth slowest operation in the window, in microseconds. Unlike the p99 of a few operations, it
+    /// ignores a single stall.
     #[prost(uint64, optional, tag = "8")]
     pub fifth_slowest_us: ::core::option::Option<u64>,
 }
@@ -3665,7 +3660,7 @@ pub mod admin_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/ListMoves").await
         }
-        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace without limits or settings.
+        /// A short form of `Keyspaces.CreateKeyspace`, for a keyspace without limits or settings.
         pub async fn create_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateKeyspaceRequest>,
@@ -3965,7 +3960,7 @@ pub mod admin_server {
             tonic::Response<super::ListMovesResponse>,
             tonic::Status,
         >;
-        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace without limits or settings.
+        /// A short form of `Keyspaces.CreateKeyspace`, for a keyspace without limits or settings.
         async fn create_keyspace(
             &self,
             request: tonic::Request<super::CreateKeyspaceRequest>,
@@ -4666,7 +4661,7 @@ pub mod connections_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served wherever `Admin` is. Since 0.4.0.
+    /// Served wherever `Admin` is.
     #[derive(Debug, Clone)]
     pub struct ConnectionsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4747,10 +4742,10 @@ pub mod connections_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Asks some of a store's clients to connect again, so that a load balancer can send them to other stores. The store chooses the
-        /// oldest gRPC connections that were dialled through a shared endpoint, and sends GOAWAY on 100 of them a second. Their calls in
-        /// flight finish, and their watch and keep-alive streams end with UNAVAILABLE. Returns once the connections are chosen.
-        /// FAILED_PRECONDITION if the store runs an earlier release.
+        /// Asks some of a store's clients to connect again, so that a load balancer can send them to other stores. The store
+        /// chooses the oldest gRPC connections that were dialled through a shared endpoint, and sends GOAWAY on 100 of them a
+        /// second. Their calls in flight finish, and their watch and keep-alive streams end with UNAVAILABLE. Returns once the
+        /// connections are chosen.
         pub async fn shed_connections(
             &mut self,
             request: impl tonic::IntoRequest<super::ShedConnectionsRequest>,
@@ -4776,10 +4771,10 @@ pub mod connections_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ConnectionsServer.
     #[async_trait]
     pub trait Connections: std::marker::Send + std::marker::Sync + 'static {
-        /// Asks some of a store's clients to connect again, so that a load balancer can send them to other stores. The store chooses the
-        /// oldest gRPC connections that were dialled through a shared endpoint, and sends GOAWAY on 100 of them a second. Their calls in
-        /// flight finish, and their watch and keep-alive streams end with UNAVAILABLE. Returns once the connections are chosen.
-        /// FAILED_PRECONDITION if the store runs an earlier release.
+        /// Asks some of a store's clients to connect again, so that a load balancer can send them to other stores. The store
+        /// chooses the oldest gRPC connections that were dialled through a shared endpoint, and sends GOAWAY on 100 of them a
+        /// second. Their calls in flight finish, and their watch and keep-alive streams end with UNAVAILABLE. Returns once the
+        /// connections are chosen.
         async fn shed_connections(
             &self,
             request: tonic::Request<super::ShedConnectionsRequest>,
@@ -4788,7 +4783,7 @@ pub mod connections_server {
             tonic::Status,
         >;
     }
-    /// Served wherever `Admin` is. Since 0.4.0.
+    /// Served wherever `Admin` is.
     #[derive(Debug)]
     pub struct ConnectionsServer<T> {
         inner: Arc<T>,
@@ -4948,8 +4943,7 @@ pub struct TrendsResponse {
     /// The number of groups that the store led.
     #[prost(uint64, repeated, tag = "8")]
     pub leaders: ::prost::alloc::vec::Vec<u64>,
-    /// The CPU cores that the process used. This series and the next three are empty for stores of
-    /// earlier releases.
+    /// The CPU cores that the process used.
     #[prost(float, repeated, tag = "9")]
     pub cpu_cores: ::prost::alloc::vec::Vec<f32>,
     /// The bytes per second that the process wrote to disk.
@@ -6005,8 +5999,8 @@ pub struct KeyspaceCertificate {
     /// It is revoked.
     #[prost(bool, tag = "7")]
     pub revoked: bool,
-    /// For a revoked client certificate: the names of the keyspaces that it opened; empty if they are unknown. They decide whether
-    /// a move or a restore takes the revocation to another cluster. Stored from the cluster version 0.4 on.
+    /// For a revoked client certificate: the names of the keyspaces that it opened; empty if they are unknown. They decide
+    /// whether a move or a restore takes the revocation to another cluster.
     #[prost(string, repeated, tag = "8")]
     pub bound_to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -6023,14 +6017,14 @@ pub struct AddCertificatesRequest {
     /// and is named like a shard of one that accepts them, it must pass the checks of `shards`.
     #[prost(bool, tag = "3")]
     pub from_backup: bool,
-    /// Keyspaces that become shards of this one. Each must be its shard already, or be newer than it and unused.
-    /// Without certificates, the call only checks that they are its shards. Since 0.4.0.
+    /// Keyspaces that become shards of this one. Each must be its shard already, or be newer than it and unused. Without
+    /// certificates, the call only checks that they are its shards.
     #[prost(string, repeated, tag = "4")]
     pub shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddCertificatesResponse {
-    /// Whether the cluster version allows `KeyspaceSettings.shard_of`. Absent from stores before 0.4.0, which ignore `shards`.
+    /// Whether the cluster version allows `KeyspaceSettings.shard_of`.
     #[prost(bool, optional, tag = "1")]
     pub records_shards: ::core::option::Option<bool>,
 }
@@ -7601,9 +7595,9 @@ pub mod keyspaces_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Creates a keyspace and waits until it accepts writes. The whole definition is validated first.
-        /// ALREADY_EXISTS if the name is taken; INVALID_ARGUMENT if a part of the definition is invalid;
-        /// FAILED_PRECONDITION if a store runs a version without a requested feature. Since 0.2.0.
+        /// Creates a keyspace and waits until it accepts writes. The whole definition is validated first. ALREADY_EXISTS if the
+        /// name is taken; INVALID_ARGUMENT if a part of the definition is invalid; FAILED_PRECONDITION if a store runs a
+        /// version without a requested feature.
         pub async fn create_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::NewKeyspace>,
@@ -7613,12 +7607,11 @@ pub mod keyspaces_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/CreateKeyspace").await
         }
-        /// Changes parts of a keyspace's definition, durably and on every store. The whole change is
-        /// validated first. Returns once the stores have it, and the replicas and the leader are where it
-        /// puts them, or UNAVAILABLE with what is pending. Idempotent: repeat a call that times out,
-        /// because it may have made a part of the change. NOT_FOUND if there is no keyspace of that name;
-        /// INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs a version
-        /// without a requested feature, or if the keyspace is to be closed and there is no admin. Since 0.2.0.
+        /// Changes parts of a keyspace's definition, durably and on every store. The whole change is validated first. Returns
+        /// once the stores have it, and the replicas and the leader are where it puts them, or UNAVAILABLE with what is
+        /// pending. Idempotent: repeat a call that times out, because it may have made a part of the change. NOT_FOUND if there
+        /// is no keyspace of that name; INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs
+        /// a version without a requested feature, or if the keyspace is to be closed and there is no admin.
         pub async fn update_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateKeyspaceRequest>,
@@ -7781,8 +7774,8 @@ pub mod keyspaces_client {
             req.extensions_mut().insert(GrpcMethod::new("pontoon.v1.Keyspaces", "Save"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Streams the changes of a keyspace after a revision, with all its leases and users, for a move to another cluster. It works
-        /// while the keyspace is fenced. Permissions and errors are those of `Save`. Since 0.3.0.
+        /// Streams the changes of a keyspace after a revision, with all its leases and users, for a move to another cluster. It
+        /// works while the keyspace is fenced. Permissions and errors are those of `Save`.
         pub async fn changes(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangesRequest>,
@@ -7823,9 +7816,9 @@ pub mod keyspaces_server {
     /// Generated trait containing gRPC methods that should be implemented for use with KeyspacesServer.
     #[async_trait]
     pub trait Keyspaces: std::marker::Send + std::marker::Sync + 'static {
-        /// Creates a keyspace and waits until it accepts writes. The whole definition is validated first.
-        /// ALREADY_EXISTS if the name is taken; INVALID_ARGUMENT if a part of the definition is invalid;
-        /// FAILED_PRECONDITION if a store runs a version without a requested feature. Since 0.2.0.
+        /// Creates a keyspace and waits until it accepts writes. The whole definition is validated first. ALREADY_EXISTS if the
+        /// name is taken; INVALID_ARGUMENT if a part of the definition is invalid; FAILED_PRECONDITION if a store runs a
+        /// version without a requested feature.
         async fn create_keyspace(
             &self,
             request: tonic::Request<super::NewKeyspace>,
@@ -7833,12 +7826,11 @@ pub mod keyspaces_server {
             tonic::Response<super::KeyspaceDescription>,
             tonic::Status,
         >;
-        /// Changes parts of a keyspace's definition, durably and on every store. The whole change is
-        /// validated first. Returns once the stores have it, and the replicas and the leader are where it
-        /// puts them, or UNAVAILABLE with what is pending. Idempotent: repeat a call that times out,
-        /// because it may have made a part of the change. NOT_FOUND if there is no keyspace of that name;
-        /// INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs a version
-        /// without a requested feature, or if the keyspace is to be closed and there is no admin. Since 0.2.0.
+        /// Changes parts of a keyspace's definition, durably and on every store. The whole change is validated first. Returns
+        /// once the stores have it, and the replicas and the leader are where it puts them, or UNAVAILABLE with what is
+        /// pending. Idempotent: repeat a call that times out, because it may have made a part of the change. NOT_FOUND if there
+        /// is no keyspace of that name; INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs
+        /// a version without a requested feature, or if the keyspace is to be closed and there is no admin.
         async fn update_keyspace(
             &self,
             request: tonic::Request<super::UpdateKeyspaceRequest>,
@@ -7945,8 +7937,8 @@ pub mod keyspaces_server {
             >
             + std::marker::Send
             + 'static;
-        /// Streams the changes of a keyspace after a revision, with all its leases and users, for a move to another cluster. It works
-        /// while the keyspace is fenced. Permissions and errors are those of `Save`. Since 0.3.0.
+        /// Streams the changes of a keyspace after a revision, with all its leases and users, for a move to another cluster. It
+        /// works while the keyspace is fenced. Permissions and errors are those of `Save`.
         async fn changes(
             &self,
             request: tonic::Request<super::ChangesRequest>,
@@ -8539,7 +8531,7 @@ pub mod logs_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Every store serves it on its client listeners, like `Admin`, which has the other calls for logs. Since 0.4.0.
+    /// Every store serves it on its client listeners, like `Admin`, which has the other calls for logs.
     #[derive(Debug, Clone)]
     pub struct LogsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8621,8 +8613,8 @@ pub mod logs_client {
             self
         }
         /// Removes a log's entries up to an index, and optionally stores the caller's snapshot in their place. Safe to repeat.
-        /// OUT_OF_RANGE if the log has no such entry. FAILED_PRECONDITION if the cluster version is below 0.4, or if the
-        /// snapshot comes too late. ABORTED if another upload has replaced this one.
+        /// OUT_OF_RANGE if the log has no such entry. FAILED_PRECONDITION if the snapshot comes too late. ABORTED if another
+        /// upload has replaced this one.
         pub async fn trim_log(
             &mut self,
             request: impl tonic::IntoRequest<super::TrimLogRequest>,
@@ -8766,8 +8758,8 @@ pub mod logs_server {
     #[async_trait]
     pub trait Logs: std::marker::Send + std::marker::Sync + 'static {
         /// Removes a log's entries up to an index, and optionally stores the caller's snapshot in their place. Safe to repeat.
-        /// OUT_OF_RANGE if the log has no such entry. FAILED_PRECONDITION if the cluster version is below 0.4, or if the
-        /// snapshot comes too late. ABORTED if another upload has replaced this one.
+        /// OUT_OF_RANGE if the log has no such entry. FAILED_PRECONDITION if the snapshot comes too late. ABORTED if another
+        /// upload has replaced this one.
         async fn trim_log(
             &self,
             request: tonic::Request<super::TrimLogRequest>,
@@ -8848,7 +8840,7 @@ pub mod logs_server {
             tonic::Status,
         >;
     }
-    /// Every store serves it on its client listeners, like `Admin`, which has the other calls for logs. Since 0.4.0.
+    /// Every store serves it on its client listeners, like `Admin`, which has the other calls for logs.
     #[derive(Debug)]
     pub struct LogsServer<T> {
         inner: Arc<T>,
@@ -9206,7 +9198,7 @@ pub struct ReleasePermitResponse {
 pub struct FinalizeUpgradeRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinalizeUpgradeResponse {
-    /// The cluster version, such as "0.3".
+    /// The cluster version, such as "0.5".
     #[prost(string, tag = "1")]
     pub cluster_version: ::prost::alloc::string::String,
 }
@@ -9222,7 +9214,7 @@ pub mod store_maintenance_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served wherever `Admin` is. Since 0.3.0.
+    /// Served wherever `Admin` is.
     #[derive(Debug, Clone)]
     pub struct StoreMaintenanceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -9380,7 +9372,7 @@ pub mod store_maintenance_server {
             tonic::Status,
         >;
     }
-    /// Served wherever `Admin` is. Since 0.3.0.
+    /// Served wherever `Admin` is.
     #[derive(Debug)]
     pub struct StoreMaintenanceServer<T> {
         inner: Arc<T>,
@@ -9559,7 +9551,7 @@ pub struct CheckStopRequest {
     /// The store's name, its peer address, or a prefix of its id.
     #[prost(string, tag = "1")]
     pub store: ::prost::alloc::string::String,
-    /// Accept the outage of groups that are meant to have fewer than three replicas. Since 0.3.0.
+    /// Accept the outage of groups that are meant to have fewer than three replicas.
     #[prost(bool, tag = "2")]
     pub ignore_unreplicated: bool,
 }
@@ -9586,7 +9578,7 @@ pub struct CheckStopResponse {
     /// The groups whose only voter is on the store, so that it has to lead them.
     #[prost(uint64, tag = "7")]
     pub sole_voter: u64,
-    /// Whether the responding store knows `ignore_unreplicated`, and serves `StoreMaintenance`. Since 0.3.0.
+    /// Whether the responding store knows `ignore_unreplicated`, and serves `StoreMaintenance`.
     #[prost(bool, tag = "8")]
     pub grants_permits: bool,
 }
@@ -10250,7 +10242,7 @@ pub struct DescribeRecoveryResponse {
     /// All keyspaces, logs and operators were promoted, and the cluster follows nothing any more.
     #[prost(bool, tag = "6")]
     pub complete: bool,
-    /// The logs and operators that the promotion could not restore, each with the reason. It needs the cluster version 0.4.
+    /// The logs and operators that the promotion could not restore, each with the reason.
     #[prost(string, repeated, tag = "7")]
     pub omitted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -10930,7 +10922,7 @@ pub mod quorum_recovery_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Recovers the groups that have permanently lost their quorum, while the cluster runs. It needs a quorum of the
-    /// registry, and the cluster version 0.4.
+    /// registry.
     #[derive(Debug, Clone)]
     pub struct QuorumRecoveryClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -11085,7 +11077,7 @@ pub mod quorum_recovery_server {
         >;
     }
     /// Recovers the groups that have permanently lost their quorum, while the cluster runs. It needs a quorum of the
-    /// registry, and the cluster version 0.4.
+    /// registry.
     #[derive(Debug)]
     pub struct QuorumRecoveryServer<T> {
         inner: Arc<T>,

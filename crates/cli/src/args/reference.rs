@@ -1,5 +1,6 @@
 //! `pontoon reference`: the manual's page of all commands and flags, generated from their definitions.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use clap::{Arg, Command};
@@ -11,7 +12,7 @@ const INTRODUCTION: &str = "\
 
 <!-- Generated from the command definitions. Update it with: REWRITE=1 cargo test --test smoke command_reference -->
 
-`pontoon help COMMAND` prints the same text.
+`pontoon help COMMAND` describes all flags of one command.
 
 Every flag can also be set by an environment variable (`--data-dir` is `PONTOON_DATA_DIR`) or in the TOML file of
 `--config` (`data_dir`). A flag overrides the environment, which overrides the file. An empty variable counts as unset.
@@ -27,43 +28,72 @@ The exit code is 0 on success, 1 after a runtime failure, and 2 for invalid usag
 
 /// The page, in Markdown.
 pub(crate) fn markdown(pontoon: Command) -> String {
-    let mut page = INTRODUCTION.to_owned();
-    page.push_str("\n## Global options\n");
-    arguments(&mut page, &pontoon);
+    let mut page = Page { text: INTRODUCTION.to_owned(), described_by: BTreeMap::new() };
+    page.text.push_str("\n## Global options\n");
+    page.arguments("pontoon", &pontoon);
     for (title, commands) in help::groups(&pontoon) {
-        let _ = writeln!(page, "\n## {title}");
+        let _ = writeln!(page.text, "\n## {title}");
         for command in commands {
-            section(&mut page, "pontoon", command);
+            page.section("pontoon", command);
         }
     }
-    page.trim_end().to_owned()
+    page.text.trim_end().to_owned()
 }
 
-fn section(page: &mut String, parent: &str, command: &Command) {
-    let path = format!("{parent} {}", command.get_name());
-    let _ = writeln!(page, "\n### {path}");
-    let about = command.get_long_about().or_else(|| command.get_about());
-    for text in about.into_iter().chain(command.get_after_help()) {
-        let _ = writeln!(page, "\n{}.", escaped(text.to_string().trim_end_matches('.')));
-    }
-    for alias in command.get_visible_aliases() {
-        let _ = writeln!(page, "\nAlias: `{parent} {alias}`.");
-    }
-    arguments(page, command);
-    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-        section(page, &path, subcommand);
-    }
+/// The cells of an argument's row: its spelling and its description.
+type Row = [String; 2];
+
+struct Page {
+    text: String,
+    /// The first command that has each flag's row.
+    described_by: BTreeMap<Row, String>,
 }
 
-fn arguments(page: &mut String, command: &Command) {
-    let visible: Vec<_> = command.get_arguments().filter(|argument| !argument.is_hide_set()).collect();
-    if !visible.is_empty() {
-        page.push_str("\n| argument | description |\n|---|---|\n");
+impl Page {
+    fn section(&mut self, parent: &str, command: &Command) {
+        let path = format!("{parent} {}", command.get_name());
+        let _ = writeln!(self.text, "\n### {path}");
+        let about = command.get_long_about().or_else(|| command.get_about());
+        for text in about.into_iter().chain(command.get_after_help()) {
+            let _ = writeln!(self.text, "\n{}.", escaped(text.to_string().trim_end_matches('.')));
+        }
+        for alias in command.get_visible_aliases() {
+            let _ = writeln!(self.text, "\nAlias: `{parent} {alias}`.");
+        }
+        self.arguments(&path, command);
+        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+            self.section(&path, subcommand);
+        }
     }
-    for argument in visible {
-        let [spelling, description] =
-            [spelling(argument), description(argument)].map(|cell| cell.replace('|', "\\|"));
-        let _ = writeln!(page, "| {spelling} | {description} |");
+
+    /// Writes the table of a command's arguments. Several flags that one earlier command has too get one row, which links to it.
+    fn arguments(&mut self, path: &str, command: &Command) {
+        let visible = command.get_arguments().filter(|argument| !argument.is_hide_set());
+        let mut rows = Vec::new();
+        let mut shared = BTreeMap::<String, Vec<Row>>::new();
+        for argument in visible {
+            let row = [spelling(argument), description(argument)].map(|cell| cell.replace('|', "\\|"));
+            let first = self.described_by.entry(row.clone()).or_insert_with(|| path.to_owned());
+            if first == path || argument.is_positional() {
+                rows.push(row);
+            } else {
+                shared.entry(first.clone()).or_default().push(row);
+            }
+        }
+        for (first, flags) in shared {
+            if flags.len() == 1 {
+                rows.extend(flags);
+            } else {
+                let spellings: Vec<_> = flags.into_iter().map(|[spelling, _]| spelling).collect();
+                rows.push([spellings.join(", "), format!("As in [`{first}`](#{})", first.replace(' ', "-"))]);
+            }
+        }
+        if !rows.is_empty() {
+            self.text.push_str("\n| argument | description |\n|---|---|\n");
+        }
+        for [spelling, description] in rows {
+            let _ = writeln!(self.text, "| {spelling} | {description} |");
+        }
     }
 }
 
