@@ -6,7 +6,7 @@
 # layers also work with Docker's classic builder and with caches in a registry.
 
 # An image with Cargo, Bash, a C compiler and the static glibc.
-ARG RUST_IMAGE=rust:1.95-bookworm
+ARG RUST_IMAGE=rust:1.100-bookworm
 
 # The base of all images; `deploy/local-image` uses only this stage. It has no shell and no shared libraries.
 FROM scratch AS base
@@ -47,6 +47,7 @@ COPY --from=manifests /manifests .
 RUN deploy/static-binary
 COPY crates crates
 COPY proto proto
+COPY deploy/prometheus deploy/prometheus
 # The commit for `pontoon --version`. The build context has no .git.
 ARG PONTOON_COMMIT
 # Cargo compares modification times, and the sources may be older than the build of the empty files.
