@@ -53,7 +53,7 @@ def main() -> None:
             stores.run("keyspace", "credentials", name, "--create", f"--out-dir={directory}/{name}")
             return [f"--{flag}={directory}/{name}/{file}" for flag, file in [("cacert", "ca.pem"), ("cert", "client.pem"), ("key", "client.key")]]
 
-        print("| load | first in `top` | its cores | cores that stopping it frees | ratio |\n|---|---|--:|--:|--:|")
+        print("| load | rank in `top` | its cores | cores that stopping it frees | ratio |\n|---|--:|--:|--:|--:|")
         with load(stores, tenant("writer"), "put --rate=200", 3600):
             for name in arguments.loads or LOADS:
                 title, words = LOADS[name]
@@ -64,9 +64,9 @@ def main() -> None:
                     busy = cores(stores)
                     top = json.loads(subprocess.check_output(stores.command(stores.clients, "top", "--interval=100ms")))
                 time.sleep(3)
-                first, freed = top["tenants"][0], busy - cores(stores)
-                which = "that tenant" if first["tenant"] == name else first["tenant"]
-                print(f"| {title} | {which} | {first['cpu_cores']:.3f} | {freed:.3f} | {first['cpu_cores'] / freed:.2f} |", flush=True)
+                freed = busy - cores(stores)
+                rank, billed = next((rank, it["cpu_cores"]) for rank, it in enumerate(top["tenants"], 1) if it["tenant"] == name)
+                print(f"| {title} | {rank} | {billed:.3f} | {freed:.3f} | {billed / freed:.2f} |", flush=True)
 
 
 if __name__ == "__main__":
