@@ -206,6 +206,35 @@ async fn running_stores_follow_the_first_one_to_a_new_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_missed_the_replacement_of_its_key_uploads_nothing_without_a_quorum() {
+    let mut scene = Scene::new(3, &[]);
+    scene.restart("a", &[]);
+    scene.uploads("a").await;
+    // A store that starts in a finalized cluster has the key's record in its own registry before it uploads.
+    scene.cli().done(&["upgrade", "finalize"]);
+    scene.cluster.kill(2);
+    let starts = |scene: &Scene| scene.cluster.log(2).matches("are backed up to").count();
+    let earlier = starts(&scene);
+    scene.cluster.restart(2);
+    until("the first key", || starts(&scene) > earlier).await;
+    scene.cluster.signal(2, "TERM");
+    assert_eq!(scene.cluster.wait_exit(2), Some(0));
+    // The first history stays in the bucket, so the store could continue it.
+    scene.configure("b", &["--abandon-key", &scene.id("a")]);
+    [0, 1].into_iter().for_each(|store| scene.cluster.kill(store));
+    [0, 1].into_iter().for_each(|store| scene.cluster.spawn(store));
+    scene.uploads("b").await;
+    [0, 1].into_iter().for_each(|store| scene.cluster.kill(store));
+
+    let before = files(&scene.stage.server.objects(), "/b/");
+    scene.configure("a", &[]);
+    scene.cluster.spawn(2);
+    let missing = format!("encrypted with the key {}", scene.id("b"));
+    until("the refusal", || scene.cluster.log(2).contains(&missing)).await;
+    assert_eq!(files(&scene.stage.server.objects(), "/b/"), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rotation_needs_no_restart_and_rewrites_no_data() {
     let mut scene = Scene::new(1, &[]);
     scene.restart("a", &[]);

@@ -213,6 +213,25 @@ async fn idle_watchers_observers_and_lock_waiters_keep_no_copy_of_a_large_value(
     cap.check();
 }
 
+/// Fills `stream_bytes` with unread small events. A lagging watcher must then hold its page in `large_response_bytes`, which has a
+/// timeout.
+async fn fill_stream_pool(cluster: &Cluster) -> [RawClient; 4] {
+    let create = WatchCreateRequest { key: "z".into(), ..WatchCreateRequest::default() };
+    let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    // Each client gets only a share of the pool.
+    let mut clients = [(); 4].map(|()| RawClient::connect(&cluster.endpoint(0)));
+    for client in &mut clients {
+        client.call(WATCH, "default", &watch);
+    }
+    await_metric(cluster, "pontoon_admission_used{pool=\"watchers\"}", 4).await;
+    let mut kv = cluster.kv(0).await;
+    for _ in 0..60 {
+        kv.put(put_request("z", vec![7; 30_000])).await.expect("writes");
+    }
+    await_metric(cluster, "pontoon_admission_used{pool=\"stream_bytes\"}", 3 << 20).await;
+    clients
+}
+
 /// This test takes 30 s, which is the timeout for a client to read a response.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_readers_lose_their_memory_on_every_protocol() {
@@ -223,6 +242,7 @@ async fn stalled_readers_lose_their_memory_on_every_protocol() {
         retry("a put", || async { kv.clone().put(put.clone()).await.map_err(|status| status.to_string()) })
             .await;
     }
+    let _watchers = fill_stream_pool(&cluster).await;
     // Each response is larger than the buffers of its socket.
     let watch = r#"{"create_request":{"key":"AA==","range_end":"AA==","start_revision":3}}"#;
     let list = r#"{"key":"AA==","range_end":"AA==","limit":16}"#;
