@@ -378,8 +378,14 @@ async fn pieces_that_are_too_large_for_a_batch_are_streamed() {
     }
     scene.end_outage().await;
     scene.until_uploaded("tenant", revision).await;
-    // The incremental changes are now larger than the first full backup, so the next upload adds another full
-    // backup.
+    let early = (revision - 3, hash(&scene.cluster, "tenant", revision - 3).await);
+    // After the compaction, a full copy has 5 MiB and replaces 12 MiB of changes, so the next upload adds one.
+    for n in 0..7 {
+        revision = scene.write("tenant", &n.to_string().repeat(1 << 20)).await;
+    }
+    scene.until_uploaded("tenant", revision).await;
+    let compact = addressed(CompactionRequest { revision: revision - 4, physical: true }, "tenant");
+    scene.cluster.kv(0).await.compact(compact).await.expect("compacts");
     scene.put_and_wait(2).await;
     retry("a full copy", || async {
         let objects = files(&scene.stage.server.objects().join("b"), "/copies/");
@@ -388,9 +394,9 @@ async fn pieces_that_are_too_large_for_a_batch_are_streamed() {
     .await;
     let last = scene.put_and_wait(3).await;
     scene.until_verified().await;
-    for revision in [revision - 3, last] {
+    for (revision, expected) in [early, (last, hash(&scene.cluster, "tenant", last).await)] {
         let name = format!("at-{revision}");
         assert_eq!(scene.restore_as(&name, &["--at", &revision.to_string()]), Some(revision));
-        assert_eq!(hash(&scene.cluster, &name, 0).await, hash(&scene.cluster, "tenant", revision).await);
+        assert_eq!(hash(&scene.cluster, &name, 0).await, expected);
     }
 }

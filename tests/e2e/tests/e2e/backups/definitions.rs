@@ -7,6 +7,7 @@ use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use tonic::Code;
 
 use super::backup::guard;
+use super::keys::until_restorable;
 use super::text;
 
 async fn put(cluster: &Cluster, cli: &Cli, keyspace: &str, value: &str) {
@@ -137,6 +138,8 @@ async fn a_restore_is_repeatable_and_detects_another_keyspace_of_the_same_name()
     // The restored keyspace keeps its target of three replicas, although this cluster has only one store.
     cli.done(&["restore", &url, "--keyspace=tenant", "--as=copy"]);
     assert_eq!(cli.definition("copy")[1], 3);
+    // A restore asks for consent if the backup lists a keyspace and has none of its data yet.
+    until_restorable(&cluster).await;
     drop(cluster);
 
     // With four stores, the one that the command contacts has no replica of some keyspaces.

@@ -91,8 +91,13 @@ async fn a_compacted_state_comes_from_the_backup() {
     assert_eq!(rewound["to_revision"], 5);
     assert_eq!(
         (pairs(&cluster, "a/").await, &pairs(&cluster, "b").await[0].1[..]),
-        (expected, &b"later"[..])
+        (expected.clone(), &b"later"[..])
     );
+
+    // Without a URL, the command asks the cluster for its own backup.
+    delete_prefix_a(&cluster).await;
+    let rewound = cli.done(&["keyspace", "rewind", "default", "--prefix=a/", "--at", &then, "--backup"]);
+    assert_eq!((&rewound["to_revision"], pairs(&cluster, "a/").await), (&json!(5), expected));
 }
 
 #[tokio::test(flavor = "multi_thread")]
