@@ -30,6 +30,11 @@ def compatible_range(version: str) -> str:
     return ".".join(parts[: 2 if parts[0] == "0" else 1])
 
 
+def library_file(artifact: Table) -> Path:
+    """Returns the file with a library's metadata, or the shared object of a procedural macro."""
+    return min(map(Path, artifact["filenames"]), key=lambda file: file.suffix != ".rmeta")
+
+
 class TestBuild:
     """The artifacts of the workspace's tests. Creating it builds those that are missing."""
 
@@ -39,16 +44,19 @@ class TestBuild:
         metadata = json.loads(subprocess.check_output(["cargo", "metadata", "--format-version=1", "--locked"], cwd=ROOT))
         packages = {package["id"]: package for package in metadata["packages"]}
         self.members: list[Table] = [packages[member] for member in metadata["workspace_members"]]
-        self._directory = Path(metadata["target_directory"], "debug/deps")
+        self._directory = Path(metadata["target_directory"], "tmp")
         self._variables = {it["package_id"]: dict(it["env"]) for it in messages if it["reason"] == "build-script-executed"}
         self._libraries: dict[tuple[str, str], Library] = {}
+        # Cargo gives each library a directory of its own.
+        self._search_paths: list[str] = []
         artifacts = [it for it in messages if it["reason"] == "compiler-artifact" and not it["profile"]["test"]]
         # A crate that a macro uses too can be built twice. The variant with more features is the one that the workspace links.
         for artifact in sorted(artifacts, key=lambda it: len(it["features"])):
             if {"lib", "proc-macro"} & set(artifact["target"]["kind"]):
                 package = packages[artifact["package_id"]]
                 key = package["name"], compatible_range(package["version"]) if package["source"] else ""
-                self._libraries[key] = Library(artifact["target"]["name"], Path(artifact["filenames"][0]), artifact["features"])
+                self._libraries[key] = Library(artifact["target"]["name"], library_file(artifact), artifact["features"])
+                self._search_paths.append(f"-Ldependency={library_file(artifact).parent}")
 
     def library(self, package: str, requirement: str = "") -> Library | None:
         """Returns today's version of a Pontoon crate, or a compatible version of any other, if the tests use it."""
@@ -60,7 +68,7 @@ class TestBuild:
         if target["kind"] != ["lib"]:
             libraries.append(self.library(package["name"]))
         arguments = [target["src_path"], f"--crate-name={target['name'].replace('-', '_')}", f"--edition={target['edition']}"]
-        arguments += [f"-Ldependency={self._directory}", *(f"--extern={it.name}={it.file}" for it in libraries if it)]
+        arguments += [*self._search_paths, *(f"--extern={it.name}={it.file}" for it in libraries if it)]
         arguments += [f'--cfg=feature="{feature}"' for feature in features]
         variables = {
             "CARGO_MANIFEST_DIR": str(Path(package["manifest_path"]).parent),

@@ -1,21 +1,23 @@
 //! Three nodes of openraft in memory, with function calls for a network.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
-use std::io::Cursor;
+use std::fmt::{self, Debug};
+use std::io::Result;
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex};
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt, TryStreamExt};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
+use openraft::impls::ProgressResponder;
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
+use openraft::type_config::alias::{
+    EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
 };
-use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine, Snapshot};
 use openraft::{
-    BasicNode, Config, EntryPayload, LogId, LogState, OptionalSend, Raft, RaftLogReader, RaftSnapshotBuilder,
-    SnapshotMeta, SnapshotPolicy, StorageError, StoredMembership, Vote,
+    BasicNode, Config, EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder,
+    SnapshotMeta, SnapshotPolicy, StoredMembership,
 };
 
 use crate::trio::command;
@@ -28,15 +30,24 @@ openraft::declare_raft_types!(
 
 /// A command; cloning it is cheap, as in the other libraries.
 #[derive(Clone, Debug)]
-pub struct Command(#[allow(dead_code)] bytes::Bytes);
+pub struct Command(bytes::Bytes);
 
-type Entry = openraft::Entry<Types>;
-type Result<T> = std::result::Result<T, StorageError<u64>>;
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+type Raft = openraft::Raft<Types, Machine>;
+type Entry = EntryOf<Types>;
+type LogId = LogIdOf<Types>;
+type Vote = VoteOf<Types>;
+type Snapshot = SnapshotOf<Types, ()>;
 
 #[derive(Debug, Default)]
 struct LogInner {
-    vote: Option<Vote<u64>>,
-    purged: Option<LogId<u64>>,
+    vote: Option<Vote>,
+    purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
 }
 
@@ -49,6 +60,10 @@ impl RaftLogReader<Types> for Log {
         range: RB,
     ) -> Result<Vec<Entry>> {
         Ok(self.0.lock().unwrap().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>> {
+        Ok(self.0.lock().unwrap().vote)
     }
 }
 
@@ -65,31 +80,27 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<()> {
+    async fn save_vote(&mut self, vote: &Vote) -> Result<()> {
         self.0.lock().unwrap().vote = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>> {
-        Ok(self.0.lock().unwrap().vote)
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         self.0.lock().unwrap().entries.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)));
-        callback.log_io_completed(Ok(()));
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<u64>) -> Result<()> {
-        let _ = self.0.lock().unwrap().entries.split_off(&from.index);
+    async fn truncate_after(&mut self, last: Option<LogId>) -> Result<()> {
+        let _ = self.0.lock().unwrap().entries.split_off(&last.map_or(0, |last| last.index + 1));
         Ok(())
     }
 
-    async fn purge(&mut self, upto: LogId<u64>) -> Result<()> {
+    async fn purge(&mut self, upto: LogId) -> Result<()> {
         let mut inner = self.0.lock().unwrap();
         let kept = inner.entries.split_off(&(upto.index + 1));
         inner.entries = kept;
@@ -100,68 +111,59 @@ impl RaftLogStorage<Types> for Log {
 
 #[derive(Clone, Debug, Default)]
 struct Machine {
-    applied: Option<LogId<u64>>,
-    membership: StoredMembership<u64, BasicNode>,
+    applied: Option<LogId>,
+    membership: StoredMembershipOf<Types>,
 }
 
 impl RaftSnapshotBuilder<Types> for Machine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>> {
-        let meta = SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership: self.membership.clone(),
-            snapshot_id: String::new(),
-        };
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(Vec::new())) })
+    type SnapshotData = ();
+
+    async fn build_snapshot(&mut self) -> Result<Snapshot> {
+        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+        Ok(Snapshot { meta, snapshot: () })
     }
 }
 
 impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = ();
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId<u64>>, StoredMembership<u64, BasicNode>)> {
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembershipOf<Types>)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<()>>
+    async fn apply<S>(&mut self, mut entries: S) -> Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut replies = Vec::new();
-        for entry in entries {
+        while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
-            replies.push(());
+            if let Some(responder) = responder {
+                responder.send(());
+            }
         }
-        Ok(replies)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>> {
-        Ok(Box::new(Cursor::new(Vec::new())))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, BasicNode>,
-        _snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, (): ()) -> Result<()> {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>> {
         Ok(None)
     }
 }
 
-type Nodes = Arc<Mutex<BTreeMap<u64, Raft<Types>>>>;
+type Nodes = Arc<Mutex<BTreeMap<u64, Raft>>>;
 
 #[derive(Clone)]
 struct Network(Nodes);
@@ -169,7 +171,7 @@ struct Network(Nodes);
 struct Link(Nodes, u64);
 
 impl Link {
-    fn target(&self) -> Raft<Types> {
+    fn target(&self) -> Raft {
         self.0.lock().unwrap()[&self.1].clone()
     }
 }
@@ -182,30 +184,32 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-type Rpc<T> = std::result::Result<T, RPCError<u64, BasicNode, RaftError<u64>>>;
+type Rpc<T> = std::result::Result<T, RPCError<Types>>;
 
-impl RaftNetwork<Types> for Link {
+impl RaftNetworkV2<Types> for Link {
+    type SnapshotData = ();
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<u64>> {
+    ) -> Rpc<AppendResult<Types>> {
         let target = self.target();
         Ok(target.append_entries(rpc).await.expect("nobody stops"))
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<u64>, _option: RPCOption) -> Rpc<VoteResponse<u64>> {
+    async fn vote(&mut self, rpc: VoteRequest<Types>, _option: RPCOption) -> Rpc<VoteResponse<Types>> {
         let target = self.target();
         Ok(target.vote(rpc).await.expect("nobody stops"))
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote<u64>,
-        snapshot: Snapshot<Types>,
+        vote: Vote,
+        snapshot: Snapshot,
         _cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> std::result::Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
+    ) -> std::result::Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let target = self.target();
         Ok(target.install_full_snapshot(vote, snapshot).await.expect("nobody stops"))
     }
@@ -213,7 +217,7 @@ impl RaftNetwork<Types> for Link {
 
 pub(crate) struct Trio {
     runtime: tokio::runtime::Runtime,
-    leader: Raft<Types>,
+    leader: Raft,
 }
 
 impl Trio {
@@ -238,19 +242,21 @@ impl Trio {
             for id in 1..=3 {
                 let network = Network(Arc::clone(&nodes));
                 let (log, machine) = (Log::default(), Machine::default());
-                let node = Raft::new(id, Arc::clone(&config), network, log, machine).await.expect("a new node");
+                let node =
+                    Raft::new(id, Arc::clone(&config), network, log, machine).await.expect("a new node");
                 nodes.lock().unwrap().insert(id, node);
             }
             let first = nodes.lock().unwrap()[&1].clone();
             let members: BTreeMap<_, _> = (1..=3).map(|id| (id, BasicNode::default())).collect();
             first.initialize(members).await.expect("it may");
             let timeout = Some(std::time::Duration::from_secs(60));
-            let metrics = first
+            // A new leader refuses writes until a quorum has acknowledged it.
+            first
                 .wait(timeout)
-                .metrics(|metrics| metrics.current_leader.is_some(), "a leader")
+                .metrics(|it| it.last_quorum_acked.is_some(), "a quorum")
                 .await
-                .expect("a leader");
-            nodes.lock().unwrap()[&metrics.current_leader.expect("waited for")].clone()
+                .expect("it leads");
+            first
         });
         Self { runtime, leader }
     }
@@ -267,7 +273,9 @@ impl Trio {
                     let mut answers = Vec::new();
                     for _ in 0..batch {
                         let command = Command(bytes::Bytes::from(command()));
-                        answers.push(self.leader.client_write_ff(command).await.expect("it leads"));
+                        let (responder, answer) = ProgressResponder::complete_only();
+                        self.leader.client_write_ff(command, Some(responder)).await.expect("it runs");
+                        answers.push(answer);
                     }
                     for answer in answers {
                         answer.await.expect("an answer").expect("it leads");

@@ -129,7 +129,6 @@ pub struct AdminService {
 impl AdminService {
     /// Returns the task that samples the store's trends, settles the tenants' accounts and records the timeline, for ever. It reads the
     /// system's clocks and `/proc`.
-    #[must_use]
     pub fn observe(self, requests: RequestTimes) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             tokio::join!(timeline::observe(&self), console::take_points(&self, &requests));

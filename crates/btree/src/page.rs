@@ -199,7 +199,7 @@ impl Page {
         let (len, block) = stored.split_first_chunk()?;
         let len = u32::from_le_bytes(*len) as usize;
         // One byte of an LZ4 block yields at most 255, which bounds the allocation.
-        let page = (len / 255 <= block.len()).then(|| lz4_flex::decompress(block, len).ok())??;
+        let page = (len / 255 <= block.len()).then(|| lz4_flex::block::decompress(block, len).ok())??;
         Self::decode(&Bytes::from(page), 0)
     }
 

@@ -398,7 +398,9 @@ impl<'a> SegmentWriter<'a> {
         if self.compressed.len() < room {
             self.compressed.resize(room, 0);
         }
-        lz4_flex::compress_into(page, &mut self.compressed).ok().filter(|len| *len <= page.len() / 4 * 3)
+        lz4_flex::block::compress_into(page, &mut self.compressed)
+            .ok()
+            .filter(|len| *len <= page.len() / 4 * 3)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -4,7 +4,6 @@
 //! and a channel that has lost its connection never reconnects by itself.
 
 use std::fmt;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -309,19 +308,7 @@ async fn open(
             )))
         }
     });
-    connect_with(endpoint.clone(), connector).await
-}
-
-/// Rust 1.90 can prove that the future is `Send` only while the connector's types are parameters.
-fn connect_with<S, E>(
-    endpoint: Endpoint,
-    connector: S,
-) -> Pin<Box<dyn Future<Output = Result<Channel, tonic::transport::Error>> + Send>>
-where
-    S: tower::Service<Uri, Response = TokioIo<MonitoredStream>, Error = E, Future: Send> + Send + 'static,
-    Box<dyn std::error::Error + Send + Sync>: From<E>,
-{
-    Box::pin(async move { endpoint.connect_with_connector(connector).await })
+    endpoint.connect_with_connector(connector).await
 }
 
 /// The error of a channel whose only connection is closed. A call that gets this error was not sent.

@@ -314,7 +314,7 @@ impl StoppedEngine {
                 let is_garbage = is_compacted
                     && versions.contains(position)
                     && snapshot.get(Table::Current, &key)?.is_none();
-                latest.insert(key.clone(), Some(revision).filter(|_| !version.deletion && !is_garbage));
+                latest.insert(key.clone(), (!version.deletion && !is_garbage).then_some(revision));
             }
         }
         readable.extend(latest.into_values().flatten());

@@ -297,9 +297,9 @@ fn exercise(pair: &mut Pair, random: &mut TestRng) -> BTreeSet<usize> {
         pair.twin.apply(at, &command).unwrap();
         pair.victim.machines[at].take_if(|machine| machine.prepare(&entry(machine, &command)).is_err());
     }
-    for at in 0..KEYSPACES {
-        pair.victim.machines[at].take_if(|machine| machine.publish().is_err());
-        failed.extend(pair.victim.machines[at].is_none().then_some(at));
+    for (at, machine) in pair.victim.machines[..KEYSPACES].iter_mut().enumerate() {
+        machine.take_if(|machine| machine.publish().is_err());
+        failed.extend(machine.is_none().then_some(at));
     }
     failed
 }

@@ -518,7 +518,7 @@ impl Node {
     /// ([`LinkStatus::leads`](pontoon_transport::LinkStatus::leads)).
     pub(crate) fn advertise_groups_led(&self, groups: u64) {
         let unless_stopping = |advertised| (advertised != LEADS_WHILE_STOPPING).then_some(groups);
-        let _ = self.inner.leads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, unless_stopping);
+        let _ = self.inner.leads.try_update(Ordering::Relaxed, Ordering::Relaxed, unless_stopping);
     }
 
     /// Advertises a huge number of led groups from now on, so that peers offer this store no leadership. Peers of every release

@@ -242,8 +242,8 @@ async fn an_uncommitted_damaged_entry_is_overwritten_by_another_leader() {
     let last = || node.log().group(VICTIM).expect("open").last_index;
     loop {
         lead(node).await;
-        for at in 1..3 {
-            cluster.stores[at].node.close_group(VICTIM).await;
+        for store in &cluster.stores[1..3] {
+            store.node.close_group(VICTIM).await;
         }
         let before = last();
         assert!(node.propose(VICTIM, command(9)).await.is_err());

@@ -177,7 +177,7 @@ impl Scripted {
     fn beat(&self, term: u64) -> tokio::task::JoinHandle<()> {
         let (transport, from) = (self.transport.clone(), replica(self.id));
         tokio::spawn(async move {
-            for round in 2.. {
+            for round in 2..u64::MAX {
                 let heartbeat = Heartbeat { leader_commit: LogIndex::ZERO, round, quiesce: false };
                 let body = Body::Heartbeat(heartbeat);
                 let message = Message { from, to: replica(1), term: Term(term), doubt: None, body };

@@ -7,7 +7,7 @@
 //! The sets are derived from the groups, so a set ends with its last group. Groups of different replica counts have separate sets.
 //! The idea is from Cidon et al., "Copysets: Reducing the Frequency of Data Loss in Cloud Storage" (USENIX ATC 2013).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState};
 
@@ -28,8 +28,8 @@ pub(super) struct Copysets {
     stores: usize,
     /// The number of groups in each set. A set is sorted.
     sets: BTreeMap<Vec<u64>, usize>,
-    /// The peers of each store, by the size of the sets and the store.
-    peers: BTreeMap<(usize, u64), BTreeSet<u64>>,
+    /// The peers of each store, by the size of the sets and the store. Each peer has the number of groups that the two share.
+    peers: BTreeMap<(usize, u64), BTreeMap<u64, usize>>,
 }
 
 /// Returns the stores that a group will have after its moves, without the store `except`.
@@ -62,8 +62,10 @@ impl Copysets {
         }
         stores.sort_unstable();
         for store in &stores {
-            let others = stores.iter().filter(|other| *other != store);
-            self.peers.entry((stores.len(), *store)).or_default().extend(others);
+            let peers = self.peers.entry((stores.len(), *store)).or_default();
+            for other in stores.iter().filter(|other| *other != store) {
+                *peers.entry(*other).or_default() += groups;
+            }
         }
         *self.sets.entry(stores).or_default() += groups;
     }
@@ -82,13 +84,19 @@ impl Copysets {
 
     /// Counts the peers that `store` has in the sets of `size` stores.
     pub(super) fn peer_count(&self, size: usize, store: u64) -> usize {
-        self.peers.get(&(size, store)).map_or(0, BTreeSet::len)
+        self.peers.get(&(size, store)).map_or(0, BTreeMap::len)
     }
 
     /// Counts the `others` that are not yet peers of `store` in the sets of `size` stores.
     pub(super) fn new_peers(&self, size: usize, store: u64, others: &[u64]) -> usize {
         let peers = self.peers.get(&(size, store));
-        others.iter().filter(|it| **it != store && peers.is_none_or(|peers| !peers.contains(it))).count()
+        others.iter().filter(|it| **it != store && peers.is_none_or(|peers| !peers.contains_key(it))).count()
+    }
+
+    /// Counts the `others` that share only one group with `store`, and are no longer its peers once that group leaves it.
+    pub(super) fn ending_peers(&self, size: usize, store: u64, others: &[u64]) -> usize {
+        let peers = self.peers.get(&(size, store));
+        others.iter().filter(|it| peers.is_some_and(|peers| peers.get(it) == Some(&1))).count()
     }
 
     /// Returns whether `store` has too few peers in the sets of `size` stores.

@@ -83,7 +83,7 @@ fn changed(mut limits: KeyspaceLimits, mut change: KeyspaceLimits) -> KeyspaceLi
     }
     if let Some(class) = change.class {
         let is_usual = [ServiceClass::Unspecified as i32, ServiceClass::Standard as i32].contains(&class);
-        limits.class = Some(class).filter(|_| !is_usual);
+        limits.class = (!is_usual).then_some(class);
     }
     limits.record_authors = change.record_authors.or(limits.record_authors).filter(|on| *on);
     limits.requests_burst = limits.requests_burst.filter(|_| limits.requests_per_second.is_some());

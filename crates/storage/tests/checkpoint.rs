@@ -347,8 +347,16 @@ fn a_rewrite_keeps_everything_and_readers_do_not_notice() {
     assert_eq!(all_entries(&store, 2), expected);
     assert_eq!(store.note("kept").as_deref(), Some(&b"value"[..]));
     assert!(store.is_tombstoned(GroupId(3)));
-    let cold = pontoon_storage::disk::Disk::list(&disk).unwrap();
-    assert_eq!(cold.iter().filter(|name| name.starts_with("COLD")).count(), 1, "{cold:?}");
+    // The reopened store may be in the midst of another rewrite.
+    let began = std::time::Instant::now();
+    loop {
+        let names = pontoon_storage::disk::Disk::list(&disk).unwrap();
+        if names.iter().filter(|name| name.starts_with("COLD")).count() == 1 {
+            break;
+        }
+        assert!(began.elapsed() < std::time::Duration::from_secs(60), "{names:?}");
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
 }
 
 #[test]

@@ -126,7 +126,7 @@ fn child() {
     let mut model = Model::of_store(&store, GROUPS);
     let (sender, receiver) = std::sync::mpsc::channel();
     let acknowledge = |n: u64| std::io::stdout().write_all(format!("\nack {n}\n").as_bytes());
-    for n in report.last_batch + 1.. {
+    for n in report.last_batch + 1..u64::MAX {
         let sender = sender.clone();
         let batch = of(batch(&mut model, n));
         // Use `commit` sometimes, which writes on this thread if the writer thread is idle.

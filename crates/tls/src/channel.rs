@@ -36,16 +36,7 @@ where
 /// each crate that awaits it.
 #[inline(never)]
 fn open(endpoint: Endpoint, connector: Connector) -> Opening {
-    // Rust 1.90 can prove that the future is `Send` only while the connector's type is a parameter.
-    fn open<S, C, E>(endpoint: Endpoint, connector: S) -> Opening
-    where
-        C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        S: Service<Uri, Response = TokioIo<C>, Error = E, Future: Send> + Send + 'static,
-        BoxError: From<E>,
-    {
-        Box::pin(async move { endpoint.connect_with_connector(connector).await })
-    }
-    open(endpoint, connector)
+    Box::pin(async move { endpoint.connect_with_connector(connector).await })
 }
 
 #[inline(never)]

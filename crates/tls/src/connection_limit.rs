@@ -79,7 +79,7 @@ impl ConnectionLimit {
 
     pub(crate) fn take(self: &Arc<Self>) -> Option<ConnectionSlot> {
         let more = |open: usize| (open < self.max).then_some(open + 1);
-        if self.open.fetch_update(Relaxed, Relaxed, more).is_err() {
+        if self.open.try_update(Relaxed, Relaxed, more).is_err() {
             self.refused.fetch_add(1, Relaxed);
             *self.last_refused.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
             return None;

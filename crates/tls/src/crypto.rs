@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 #[cfg(feature = "aws-lc-rs")]
-use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc-rs"))]
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::ring as library;
 
 /// The advice for a key or a signature that the library cannot verify.
 pub(crate) const SUPPORTED: &str = if cfg!(feature = "aws-lc-rs") {
@@ -19,8 +19,12 @@ pub(crate) const SUPPORTED: &str = if cfg!(feature = "aws-lc-rs") {
 /// Returns the algorithms of all TLS connections.
 #[doc(hidden)]
 #[must_use]
+#[cfg_attr(
+    not(feature = "aws-lc-rs"),
+    expect(deprecated, reason = "ring lacks ML-KEM, which the feature adds")
+)]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(default_provider())
+    Arc::new(library::default_provider())
 }
 
 /// Names the library, and its FIPS mode if that is in effect.

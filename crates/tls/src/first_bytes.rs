@@ -32,8 +32,8 @@ fn versions(mut hello: &[u8]) -> Option<Vec<u16>> {
     hello = hello.get(2..).unwrap_or_default();
     while let (Ok(kind), Ok(length)) = (hello.try_get_u16(), hello.try_get_u16()) {
         if kind == SUPPORTED_VERSIONS {
-            let listed = hello.get(1..length.into())?.chunks_exact(2);
-            return Some(listed.map(|mut version| version.get_u16()).collect());
+            let (listed, _) = hello.get(1..length.into())?.as_chunks();
+            return Some(listed.iter().copied().map(u16::from_be_bytes).collect());
         }
         skip(&mut hello, length.into())?;
     }

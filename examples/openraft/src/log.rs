@@ -3,15 +3,16 @@
 //! | openraft | `pontoon-storage` |
 //! |---|---|
 //! | the entry at index `i`, from 0 | a command at index `i + 1`, in term 0, whose payload is the whole entry |
-//! | `truncate`, `purge` | `GroupWrite::truncate_from`, `GroupWrite::compact` |
+//! | `truncate_after`, `purge` | `GroupWrite::truncate_from`, `GroupWrite::compact` |
 //! | the vote, the id of the last purged entry | notes, because openraft may change its vote within a term |
 
 use std::fmt::Debug;
-use std::io;
+use std::io::{Error, Result};
 use std::ops::{Bound, RangeBounds};
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
+use openraft::{LogState, RaftLogReader};
 use pontoon_raft_core::{Entry, EntryId, GroupId, LogIndex, Payload, SnapshotMeta, StoreId, Term};
 use pontoon_storage::{GroupState, GroupWrite, LogStore, StoreFailed};
 use serde::Serialize;
@@ -19,20 +20,10 @@ use serde::de::DeserializeOwned;
 
 use crate::Types;
 
-type Result<T> = std::result::Result<T, StorageError<u64>>;
-
 #[derive(Clone)]
 pub struct Log {
     store: LogStore,
     group: GroupId,
-}
-
-fn read_error(error: impl std::error::Error + 'static) -> StorageError<u64> {
-    StorageIOError::read_logs(&error).into()
-}
-
-fn write_error(error: impl std::error::Error + 'static) -> StorageError<u64> {
-    StorageIOError::write_logs(&error).into()
 }
 
 fn position(index: u64) -> LogIndex {
@@ -55,19 +46,19 @@ impl Log {
         let (done, durable) = tokio::sync::oneshot::channel();
         let batch = GroupWrite { group: self.group, ..write }.into();
         self.store.submit(batch, Box::new(move |result| drop(done.send(result))));
-        durable.await.map_err(write_error)?.map_err(write_error)
+        durable.await.map_err(Error::other)?.map_err(Error::other)
     }
 
     fn note<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         let note = self.store.note(&format!("{name}/{}", self.group));
-        note.map(|json| serde_json::from_slice(&json)).transpose().map_err(read_error)
+        note.map(|json| serde_json::from_slice(&json)).transpose().map_err(Error::other)
     }
 
     async fn put_note(&self, name: &str, value: impl Serialize) -> Result<()> {
         let (store, key) = (self.store.clone(), format!("{name}/{}", self.group));
-        let json = serde_json::to_vec(&value).map_err(write_error)?;
+        let json = serde_json::to_vec(&value).map_err(Error::other)?;
         let put = tokio::task::spawn_blocking(move || store.put_note(&key, &json));
-        put.await.map_err(write_error)?.map_err(write_error)
+        put.await.map_err(Error::other)?.map_err(Error::other)
     }
 }
 
@@ -75,7 +66,7 @@ impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
-    ) -> Result<Vec<openraft::Entry<Types>>> {
+    ) -> Result<Vec<EntryOf<Types>>> {
         let start = match range.start_bound() {
             Bound::Included(index) => position(*index),
             Bound::Excluded(index) => position(index.saturating_add(1)),
@@ -88,12 +79,16 @@ impl RaftLogReader<Types> for Log {
         };
         let GroupState { first_index, last_index, .. } = self.state();
         let (start, end) = (start.max(first_index), end.min(last_index.next()));
-        let stored = self.store.entries(self.group, start..end.max(start), u64::MAX).map_err(read_error)?;
+        let stored = self.store.entries(self.group, start..end.max(start), u64::MAX).map_err(Error::other)?;
         let decode = |entry: Entry| match entry.payload {
-            Payload::Command(json) => Some(serde_json::from_slice(&json).map_err(read_error)),
+            Payload::Command(json) => Some(serde_json::from_slice(&json).map_err(Error::other)),
             _ => None,
         };
         stored.into_iter().filter_map(decode).collect()
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<VoteOf<Types>>> {
+        self.note("vote")
     }
 }
 
@@ -113,18 +108,14 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<()> {
+    async fn save_vote(&mut self, vote: &VoteOf<Types>) -> Result<()> {
         self.put_note("vote", vote).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>> {
-        self.note("vote")
-    }
-
     /// Returns as soon as the entries are readable. The store's writer thread reports when they are durable.
-    async fn append<I>(&mut self, appended: I, flushed: LogFlushed<Types>) -> Result<()>
+    async fn append<I>(&mut self, appended: I, flushed: IOFlushed<Types>) -> Result<()>
     where
-        I: IntoIterator<Item = openraft::Entry<Types>> + Send,
+        I: IntoIterator<Item = EntryOf<Types>> + Send,
         I::IntoIter: Send,
     {
         let mut write = GroupWrite { group: self.group, ..GroupWrite::default() };
@@ -141,22 +132,21 @@ impl RaftLogStorage<Types> for Log {
             }
             // The store allows no gaps. A running openraft leaves none, but its test suite does.
             write.entries.extend((next.0..index.0).map(|gap| stored(LogIndex(gap), Payload::Noop)));
-            let json = serde_json::to_vec(&entry).map_err(write_error)?;
+            let json = serde_json::to_vec(&entry).map_err(Error::other)?;
             write.entries.push(stored(index, Payload::Command(json.into())));
             next = index.next();
         }
-        self.store.submit(
-            write.into(),
-            Box::new(|result| flushed.log_io_completed(result.map_err(io::Error::other))),
-        );
+        self.store
+            .submit(write.into(), Box::new(|result| flushed.io_completed(result.map_err(Error::other))));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<u64>) -> Result<()> {
-        self.write(GroupWrite { truncate_from: Some(position(from.index)), ..GroupWrite::default() }).await
+    async fn truncate_after(&mut self, last: Option<LogIdOf<Types>>) -> Result<()> {
+        let from = position(last.map_or(0, |last| last.index + 1)).max(self.state().first_index);
+        self.write(GroupWrite { truncate_from: Some(from), ..GroupWrite::default() }).await
     }
 
-    async fn purge(&mut self, through: LogId<u64>) -> Result<()> {
+    async fn purge(&mut self, through: LogIdOf<Types>) -> Result<()> {
         // The note comes first. After a crash in between, the log merely keeps some purged entries until the next purge.
         self.put_note("purged", through).await?;
         let compact = Some(SnapshotMeta { index: position(through.index), ..SnapshotMeta::default() });

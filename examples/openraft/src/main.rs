@@ -4,28 +4,24 @@
 //!
 //! `cargo test` also runs openraft's own storage tests against the adapter.
 
-#![allow(clippy::result_large_err, reason = "openraft defines the error")]
-
 mod log;
 mod machine;
 
-use std::collections::BTreeSet;
-use std::io::{self, Cursor};
+use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, Unreachable};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
-};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::type_config::alias::VoteOf;
 use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
 use pontoon_raft_core::GroupId;
 use pontoon_storage::{LogStore, Options};
 
 use crate::log::Log;
-use crate::machine::Machine;
+use crate::machine::{Machine, Snapshot};
 
 openraft::declare_raft_types!(pub Types: D = String, R = usize);
 
@@ -43,7 +39,7 @@ async fn run(directory: &Path, command: String) -> Result<usize, Error> {
     let raft =
         Raft::new(1, config, NoPeers, Log::open(store.clone(), GroupId(1))?, Machine::default()).await?;
     if !raft.is_initialized().await? {
-        raft.initialize(BTreeSet::from([1])).await?;
+        raft.initialize(BTreeMap::from([(1, BasicNode::default())])).await?;
     }
     raft.wait(None).current_leader(1, "the election").await?;
     let commands = raft.client_write(command).await?.data;
@@ -63,9 +59,9 @@ async fn main() -> Result<(), Error> {
 /// The network of a group with one node.
 struct NoPeers;
 
-type Rpc<T, E = openraft::error::Infallible> = Result<T, RPCError<u64, BasicNode, RaftError<u64, E>>>;
+type Rpc<T, E = RPCError<Types>> = Result<T, E>;
 
-fn unreachable<T, E: std::error::Error>() -> Rpc<T, E> {
+fn unreachable<T, E: From<Unreachable<Types>>>() -> Rpc<T, E> {
     Err(Unreachable::new(&io::Error::other("this example has no peers")).into())
 }
 
@@ -77,24 +73,28 @@ impl RaftNetworkFactory<Types> for NoPeers {
     }
 }
 
-impl RaftNetwork<Types> for NoPeers {
+impl RaftNetworkV2<Types> for NoPeers {
+    type SnapshotData = Vec<String>;
+
     async fn append_entries(
         &mut self,
         _: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<u64>> {
+    ) -> Rpc<AppendResult<Types>> {
         unreachable()
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        _: InstallSnapshotRequest<Types>,
+        _: VoteOf<Types>,
+        _: Snapshot,
+        _: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Rpc<InstallSnapshotResponse<u64>, InstallSnapshotError> {
+    ) -> Rpc<SnapshotResponse<Types>, StreamingError<Types>> {
         unreachable()
     }
 
-    async fn vote(&mut self, _: VoteRequest<u64>, _: RPCOption) -> Rpc<VoteResponse<u64>> {
+    async fn vote(&mut self, _: VoteRequest<Types>, _: RPCOption) -> Rpc<VoteResponse<Types>> {
         unreachable()
     }
 }
@@ -102,7 +102,7 @@ impl RaftNetwork<Types> for NoPeers {
 #[cfg(test)]
 mod tests {
     use openraft::StorageError;
-    use openraft::testing::{StoreBuilder, Suite};
+    use openraft::testing::log::{StoreBuilder, Suite};
     use tempfile::TempDir;
 
     use super::*;
@@ -110,7 +110,7 @@ mod tests {
     struct Builder;
 
     impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
-        async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<u64>> {
+        async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<Types>> {
             let (directory, mut options) = (tempfile::tempdir().unwrap(), Options::default());
             options.segment_bytes = 256 << 10;
             let (store, _) = LogStore::open(directory.path(), options).unwrap();
@@ -118,9 +118,9 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_adapter_passes_the_storage_tests_of_openraft() -> Result<(), StorageError<u64>> {
-        Suite::test_all(Builder)
+    #[tokio::test]
+    async fn the_adapter_passes_the_storage_tests_of_openraft() -> Result<(), StorageError<Types>> {
+        Suite::test_all(Builder).await
     }
 
     #[test]

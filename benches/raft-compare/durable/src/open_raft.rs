@@ -13,7 +13,7 @@ use futures_util::{Stream, TryStreamExt as _};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::type_config::alias::{
@@ -192,6 +192,13 @@ enum Request {
     Vote(VoteRequest<Types>),
 }
 
+/// An [`AppendError`] on the wire. It omits the hint, which only shortens the search for a match after a failure.
+#[derive(Serialize, Deserialize)]
+enum Rejection {
+    Conflict(LogId),
+    HigherVote(Vote),
+}
+
 struct Connection(BufReader<TcpStream>);
 
 impl Connection {
@@ -252,8 +259,13 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<Types>> {
-        self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error).into())
+    ) -> Rpc<AppendResult<Types>> {
+        let response: Result<_, Rejection> =
+            self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error))?;
+        Ok(response.map_err(|rejection| match rejection {
+            Rejection::Conflict(log_id) => AppendError::Conflict { log_id, hint: None },
+            Rejection::HigherVote(vote) => AppendError::HigherVote(vote),
+        }))
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> Rpc<VoteResponse<Types>> {
@@ -278,7 +290,10 @@ async fn serve(socket: TcpStream, groups: Arc<[Raft]>) -> Result<(), Error> {
         let raft = &groups[group as usize];
         match request {
             Request::Append(request) => {
-                let response = raft.append_entries(request).await?;
+                let response = raft.append_entries(request).await?.map_err(|error| match error {
+                    AppendError::Conflict { log_id, .. } => Rejection::Conflict(log_id),
+                    AppendError::HigherVote(vote) => Rejection::HigherVote(vote),
+                });
                 connection.send(response).await?;
             }
             Request::Vote(request) => {

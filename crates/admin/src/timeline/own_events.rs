@@ -80,7 +80,7 @@ pub(super) async fn run(admin: &AdminService, timeline: &Timeline) {
         timeline.record(own(EventKind::StoreStarted, format!("{name} started again after {after}")));
     }
     let mut woken = started;
-    for tick in 0_u64.. {
+    for tick in 0..u64::MAX {
         if tick.is_multiple_of(TICKS_PER_SETTLEMENT) {
             let runs = admin.store.engine.accounts().settle().into_iter();
             for run in runs.filter(|run| !is_restart || run.began >= started + REPLAY_MAX) {

@@ -54,7 +54,7 @@ fn list(
     // Start the listing after all objects that end at the position `after`. Their names continue with `-`
     // after the position, and `_` sorts later than `-`.
     let offset = format!("{directory}/{:016x}-{:016x}_", after.term, after.index);
-    let after = Some(offset.as_str()).filter(|_| after != Moment::default());
+    let after = (after != Moment::default()).then_some(offset.as_str());
     let parse = |listed: Listed| ready(Ok(Piece::parse(&listed.name).map(|piece| (piece, listed.bytes))));
     bucket.list(&directory, after).try_filter_map(parse).boxed()
 }

@@ -207,7 +207,7 @@ impl Service {
             self.shared.writes.fetch_add(1, Ordering::SeqCst);
         }
         let lose = |left: usize| left.checked_sub(1);
-        match self.shared.lose_answers.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose) {
+        match self.shared.lose_answers.try_update(Ordering::SeqCst, Ordering::SeqCst, lose) {
             Ok(_) => Err(Status::unavailable("etcdserver: request timed out")),
             Err(_) => Ok(()),
         }

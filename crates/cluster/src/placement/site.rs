@@ -47,7 +47,6 @@ pub struct SiteReporter {
 
 impl SiteReporter {
     /// Reports this store's zone, free space and load to the registry, until the future is dropped.
-    #[must_use]
     pub fn run(self) -> BoxFuture<'static, ()> {
         self.report().boxed()
     }

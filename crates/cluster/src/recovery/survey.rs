@@ -112,7 +112,11 @@ fn encode(configuration: &Configuration) -> pb::Configuration {
 /// Returns the Raft state of a replica that `store` has described.
 pub(super) fn left_of(store: StoreId, replica: &SurveyedReplica) -> Left {
     let set = |list: &[u64]| {
-        list.chunks_exact(2).map(|it| ReplicaId { store: StoreId(it[0]), number: it[1] }).collect()
+        list.as_chunks()
+            .0
+            .iter()
+            .map(|&[store, number]| ReplicaId { store: StoreId(store), number })
+            .collect()
     };
     let configuration = replica.configuration.as_ref().map(|it| Configuration {
         voters: set(&it.voters),

@@ -108,7 +108,6 @@ impl Positions {
 
     /// Sends the log positions of this store's dormant replicas to all other stores. Completes when each
     /// store has received them or was removed.
-    #[must_use]
     pub fn send_to_all(self) -> BoxFuture<'static, ()> {
         async move {
             // Wait for a current registry, because the copy on disk may lack some stores.

@@ -88,7 +88,6 @@ struct Rounds {
 
 impl Repairer {
     /// Runs the handler and the scrub until the future is dropped.
-    #[must_use]
     pub fn run(self) -> BoxFuture<'static, ()> {
         async move {
             futures_util::future::join3(self.handle_states(), self.handle_log(), self.scrub()).await;

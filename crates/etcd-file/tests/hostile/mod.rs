@@ -30,7 +30,7 @@ pub(crate) fn exercise(data: &[u8]) -> bool {
         apply(edit, if wal.is_empty() || edit[0] < 64 { &mut database } else { &mut wal });
     }
     // Repair the checksums, or they would reject the file before the parser sees the edits.
-    for meta in database.chunks_exact_mut(PAGE_BYTES).take(2) {
+    for meta in database.as_chunks_mut::<PAGE_BYTES>().0.iter_mut().take(2) {
         let fnv = |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
         let sum = meta[16..72].iter().fold(0xcbf2_9ce4_8422_2325, fnv);
         meta[72..80].copy_from_slice(&sum.to_le_bytes());

@@ -92,7 +92,7 @@ impl Policy {
     /// public.
     pub(crate) fn right(&self, method: &GrpcMethod) -> Option<Right> {
         if method.api == Api::Metrics {
-            return Some(METRICS_RIGHT).filter(|_| !self.store.registry.borrow().closed.is_empty());
+            return (!self.store.registry.borrow().closed.is_empty()).then_some(METRICS_RIGHT);
         }
         method.right
     }

@@ -22,7 +22,6 @@ pub struct Tunnels(mpsc::UnboundedReceiver<io::Result<ClientStream>>);
 impl Tunnels {
     /// Splits the connections of a peer listener into its tunnels and all others, which are for
     /// [`serve_peers`](crate::serve_peers). The listener closes when the others are dropped.
-    #[must_use]
     pub fn split(mut connections: Connections, transport: Transport) -> (Self, Connections) {
         let ((tunnels, accepted), (others, rest)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         tokio::spawn(async move {

@@ -86,7 +86,7 @@ impl RecentStats {
     /// keyspaces. Runs forever.
     pub async fn watch(self: Arc<Self>) {
         self.sample_cpu();
-        for n in 1_usize.. {
+        for n in 1..usize::MAX {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.requests.calls.outcomes.advance(|group| {
                 self.store

@@ -270,9 +270,8 @@ impl Cut {
     /// Returns an incremental backup since the position `since` if possible, and otherwise a full one. The
     /// incremental backup has all leases and users if any of them has changed, and otherwise none.
     fn since_or_full(&self, since: Option<&KeyspaceMark>) -> Shipment {
-        let changes = |mark: &KeyspaceMark| {
-            self.since(mark, Some(&self.side).filter(|_| mark.others == self.mark.others))
-        };
+        let changes =
+            |mark: &KeyspaceMark| self.since(mark, (mark.others == self.mark.others).then_some(&self.side));
         since.and_then(changes).unwrap_or_else(|| self.full())
     }
 }

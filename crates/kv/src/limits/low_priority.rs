@@ -150,8 +150,8 @@ mod tests {
         drop(tell);
         // Only Linux has a priority for each thread.
         let own = rustix::process::getpriority_process(None);
-        let expected =
-            if pontoon_platform::uses_linux_calls() { Ok(pontoon_platform::nice::IDLE) } else { own };
+        let added = if pontoon_platform::uses_linux_calls() { pontoon_platform::nice::IDLE } else { 0 };
+        let expected = own.map(|own| (own + added).min(19));
         assert_eq!(told.iter().collect::<Vec<_>>(), [0, 2].map(|n| (n, expected)));
     }
 }

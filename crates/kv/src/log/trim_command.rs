@@ -95,7 +95,8 @@ impl Remember {
 
     /// The ids with their fingerprints.
     pub(super) fn records(&self) -> impl Iterator<Item = (EntryId, &[u8])> {
-        let records = self.ids.chunks_exact(ID_RECORD_BYTES).filter_map(<[u8]>::split_first_chunk);
+        let records =
+            self.ids.as_chunks::<ID_RECORD_BYTES>().0.iter().filter_map(|it| it.split_first_chunk());
         records.map(|(id, fingerprint)| (EntryId(u128::from_be_bytes(*id)), fingerprint))
     }
 }

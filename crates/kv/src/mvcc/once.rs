@@ -73,8 +73,8 @@ impl Window {
     fn encode(&self) -> [u8; WINDOW_BYTES] {
         let mut out = [FORMAT; WINDOW_BYTES];
         let fields = [self.generation, self.began.0, self.floor.0, self.writes, self.bytes];
-        for (place, field) in out[1..].chunks_exact_mut(8).zip(fields) {
-            place.copy_from_slice(&field.to_le_bytes());
+        for (place, field) in out[1..].as_chunks_mut().0.iter_mut().zip(fields) {
+            *place = field.to_le_bytes();
         }
         out
     }

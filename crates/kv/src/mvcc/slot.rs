@@ -89,8 +89,8 @@ impl SlotMeta {
             self.compact_revision.cast_unsigned(),
             self.written_bytes,
         ];
-        for (place, field) in out[2..].chunks_exact_mut(8).zip(fields) {
-            place.copy_from_slice(&field.to_le_bytes());
+        for (place, field) in out[2..].as_chunks_mut().0.iter_mut().zip(fields) {
+            *place = field.to_le_bytes();
         }
         out
     }

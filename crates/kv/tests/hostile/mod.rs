@@ -33,11 +33,11 @@ fn page(height: u8, records: &[(&[u8], &[u8])]) -> Vec<u8> {
 }
 
 fn compressed(page: &[u8]) -> Vec<u8> {
-    [&[1][..], &lz4_flex::compress_prepend_size(&page[1..])].concat()
+    [&[1][..], &lz4_flex::block::compress_prepend_size(&page[1..])].concat()
 }
 
 fn edited(mut bytes: Vec<u8>, edits: &[u8]) -> Vec<u8> {
-    for edit in edits.chunks_exact(EDIT_BYTES) {
+    for edit in edits.as_chunks::<EDIT_BYTES>().0 {
         if bytes.is_empty() {
             break;
         }

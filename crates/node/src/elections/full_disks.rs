@@ -115,7 +115,7 @@ impl FullDisks {
     /// and counts nothing, if they would exceed it.
     pub(crate) fn take_allowance(&self, bytes: u64) -> bool {
         let add = |accepted: u64| Some(accepted + bytes).filter(|sum| *sum <= self.allowance_bytes);
-        self.accepted_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        self.accepted_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 }
 

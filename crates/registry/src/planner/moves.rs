@@ -206,7 +206,8 @@ impl Planner<'_> {
         if self.copysets.lacks_peers(size, to) {
             return Some((usize::from(new_peers == 0), false, alike));
         }
-        let is_worth_it = new_peers == 0 || excess >= self.move_slack(self.load[&to]);
+        let is_worth_it = new_peers <= self.copysets.ending_peers(size, from, &others)
+            || excess >= self.move_slack(self.load[&to]);
         is_worth_it.then(|| (new_peers, !self.copysets.has_set(to, &others), alike))
     }
 }

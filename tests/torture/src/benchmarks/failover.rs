@@ -87,7 +87,7 @@ async fn attempt(
         tokio::spawn(async move {
             let mut timer = tokio::time::interval(every);
             let mut in_flight = tokio::task::JoinSet::new();
-            for number in 0_u64.. {
+            for number in 0..u64::MAX {
                 timer.tick().await;
                 while in_flight.try_join_next().is_some() {}
                 let after_kill = killed.load(Ordering::SeqCst);

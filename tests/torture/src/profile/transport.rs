@@ -29,7 +29,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, client::Resumption, crypto::ring};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, client::Resumption};
 use tonic::{Code, Status};
 
 use super::stats::{Count, Stats};
@@ -93,7 +93,7 @@ pub(crate) fn tls_config(ca: &Path, stem: &Path) -> anyhow::Result<Arc<ClientCon
         roots.add(certificate?)?;
     }
     let chain = CertificateDer::pem_file_iter(file("pem"))?.collect::<Result<_, _>>()?;
-    let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(pontoon_tls::provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file("key"))?)?;

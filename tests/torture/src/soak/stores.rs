@@ -114,8 +114,14 @@ impl Stores {
     ) -> anyhow::Result<Self> {
         // `init` gives each store three consecutive ports: clients, peers and metrics.
         let free = free_ports(zones.len() * 12);
-        let ports: Vec<u16> =
-            free.chunks_exact(3).filter(|c| c[2] == c[0] + 2).map(|c| c[0]).take(zones.len()).collect();
+        let ports: Vec<u16> = free
+            .as_chunks::<3>()
+            .0
+            .iter()
+            .filter(|c| c[2] == c[0] + 2)
+            .map(|c| c[0])
+            .take(zones.len())
+            .collect();
         ensure!(ports.len() == zones.len(), "there are too few consecutive free ports on 127.0.0.1");
         let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let hosts =

@@ -79,7 +79,6 @@ impl Archivist {
     /// Runs the backup until the future is dropped. It uploads at most one batch (an object with the changes of many groups) per
     /// `interval`, except that the next batch follows a full one at once. The metrics and the heartbeats for a standby have the
     /// restorable time, which `health` reports.
-    #[must_use]
     pub fn run(self, interval: Duration, health: AskHealth) -> BoxFuture<'static, ()> {
         // The store may serve clients before the future is first polled.
         self.close_gate();

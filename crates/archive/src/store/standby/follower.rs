@@ -135,7 +135,7 @@ impl Follower<'_> {
         }
         // A fence's id is the time of its request. The primary stops its heartbeats once it has confirmed the fence of all.
         let requested_ms = standby.request_for_all().map_or_else(now_ms, |request| request.fence);
-        let heartbeat = heartbeats.read(bucket, now_ms(), Some(requested_ms).filter(|_| !may_rest));
+        let heartbeat = heartbeats.read(bucket, now_ms(), (!may_rest).then_some(requested_ms));
         let heartbeat = timeout(PROBE_TIMEOUT, heartbeat).await;
         let heartbeat = heartbeat.ok().with_context(|| format!("{} does not respond", bucket.place()))??;
         let is_alive = heartbeat.is_some_and(|heartbeat| !heartbeat.is_stale(now_ms()));

@@ -42,7 +42,7 @@ fn estimate(source: &Source) -> Result<u64, StoreError> {
         leaf.extend_from_slice(value);
         bytes += RECORD_OVERHEAD_BYTES;
         if leaf.len() >= table.leaf_bytes_max() {
-            let compressed = lz4_flex::compress(&leaf).len();
+            let compressed = lz4_flex::block::compress(&leaf).len();
             bytes += if compressed <= leaf.len() / 4 * 3 { compressed } else { leaf.len() };
             leaf.clear();
         }

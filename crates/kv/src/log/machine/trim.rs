@@ -92,7 +92,7 @@ impl LogMachine {
                     _ => return Ok((Interrupted, 0)),
                 };
                 self.add_chunk(&mut upload, chunk, writes);
-                head.upload = Some(upload).filter(|_| trim.more);
+                head.upload = trim.more.then_some(upload);
                 if trim.more {
                     self.put_head(head, writes);
                     return Ok((Done, 0));

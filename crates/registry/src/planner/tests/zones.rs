@@ -479,6 +479,7 @@ fn thirty_stores_converge_without_losing_a_zone() {
             world.report(store, |site| (site.low_space, site.weights) = (false, BTreeMap::new()));
         }
         world.settle_safely();
+        // Not every seed ends this even: no move adds a pair of peers for so small a gap.
         let loads = world.loads();
         let spread = loads.iter().max().zip(loads.iter().min()).map(|(most, least)| most - least);
         assert!(spread <= Some(1), "seed {seed}: {loads:?}");

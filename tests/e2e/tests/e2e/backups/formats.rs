@@ -35,7 +35,7 @@ async fn backups_of_every_format_restore() {
     for format in ["1", "2", "3", "3-lz4", "3-data-keys", "2-and-3"] {
         let golden = golden_directory(&format!("backup-{format}"));
         let key = format!("--encryption-key={}", text(&golden.join("key")));
-        let flags = Vec::from_iter(Some(key.as_str()).filter(|_| format == "3-data-keys"));
+        let flags = Vec::from_iter((format == "3-data-keys").then_some(key.as_str()));
         if format != "2-and-3" {
             restores(text(&golden.join("one-off")), &flags, &[], format != "1").await;
         }

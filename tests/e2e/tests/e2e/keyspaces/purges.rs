@@ -29,7 +29,7 @@ fn decompressed(file: &[u8]) -> Vec<u8> {
             page.clear();
             page.resize(len, 0);
             // The block's end is unknown, so this fails at the bytes that follow it.
-            let _ = lz4_flex::decompress_into(&file[at + 5..], &mut page);
+            let _ = lz4_flex::block::decompress_into(&file[at + 5..], &mut page);
             all.extend_from_slice(&page);
         }
     }

@@ -140,7 +140,7 @@ impl Tenant {
     pub(super) async fn run(self: Arc<Self>, delay: Duration, interval: Duration) {
         sleep(delay).await;
         let write = async {
-            for number in 0u64.. {
+            for number in 0..u64::MAX {
                 if let Err(error) = self.write(format!("{PREFIX}{number}")).await {
                     lock(&self.state).last_error = format!("{error:#}");
                 }
@@ -164,7 +164,7 @@ impl Tenant {
             let mut ticks =
                 interval_at(tokio::time::Instant::now() + LOAD_INTERVAL * writer / writers, LOAD_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            for number in 0u64.. {
+            for number in 0..u64::MAX {
                 ticks.tick().await;
                 // The tenant's first writer records the errors, which are the same.
                 let _ = this.write(format!("{PREFIX}{writer}/{number}")).await;

@@ -299,10 +299,8 @@ impl<'a> Uploader<'a> {
             let progress = group.progress.as_ref()?;
             let rebase = match group.is_aged {
                 _ if group.is_copying => None,
-                true => Some(Rebase::Age).filter(|_| !self.is_cold_in_flight),
-                false => {
-                    Some(Rebase::Cost).filter(|_| progress.wants_full_copy(id.0, || source.size_bytes()))
-                }
+                true => (!self.is_cold_in_flight).then_some(Rebase::Age),
+                false => progress.wants_full_copy(id.0, || source.size_bytes()).then_some(Rebase::Cost),
             };
             let timeline = group.timeline.samples().to_vec();
             let header = Header { timeline, is_first: progress.is_new, ..Header::default() };
