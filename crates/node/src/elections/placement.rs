@@ -57,6 +57,8 @@ struct Pacing {
     /// The stores that the balance could give leaderships, each with the time since which that holds.
     underused_since: BTreeMap<u64, Instant>,
     balanced_at: Option<Instant>,
+    /// The groups that the balance has offered in vain, each with the time of its last offer.
+    offered_at: BTreeMap<GroupId, Instant>,
 }
 
 impl Pacing {
@@ -84,6 +86,24 @@ impl Pacing {
         self.underused_since.get(&store).is_some_and(|since| now >= *since + IMBALANCE_MIN)
     }
 
+    /// Returns the first `most` transfers that `transfer` finds for the `groups`, and starts with those that have waited longest
+    /// for an offer. A group may refuse offers for minutes, and must not block the others meanwhile.
+    fn take_in_turn(
+        &mut self,
+        mut groups: Vec<GroupId>,
+        most: usize,
+        now: Instant,
+        mut transfer: impl FnMut(GroupId) -> Option<Vec<u64>>,
+    ) -> Moves {
+        let offered = groups.iter().filter_map(|group| Some((*group, *self.offered_at.get(group)?)));
+        self.offered_at = offered.collect();
+        groups.sort_by_key(|group| self.offered_at.get(group).copied());
+        let moves = groups.into_iter().filter_map(|group| Some((group, (Reason::Balance, transfer(group)?))));
+        let moves: Moves = moves.take(most).collect();
+        self.offered_at.extend(moves.keys().map(|group| (*group, now)));
+        moves
+    }
+
     /// Returns the transfers that even out the leader counts, if they are due.
     fn balance(&mut self, node: &Node, registry: &Registry, view: &mut View, now: Instant) -> Moves {
         if self.balanced_at.is_some_and(|at| now < at + BALANCE_INTERVAL) {
@@ -95,20 +115,23 @@ impl Pacing {
             stores.clear();
         }
         self.note_underused(stores, now);
-        if !self.underused_since.keys().any(|store| self.is_due(*store, now)) {
+        let due: Vec<_> =
+            self.underused_since.keys().copied().filter(|store| self.is_due(*store, now)).collect();
+        if due.is_empty() {
             return Moves::new();
         }
         let most = OPTIONAL_MAX.max(view.leads() / BALANCED_DIVISOR);
-        let groups: Vec<_> = movable(node, registry, view, |it| it == Reason::Balance).collect();
+        let groups = movable(node, registry, view, |it| it == Reason::Balance).map(GroupRecord::id).collect();
         // Each transfer changes the counts on which the next decision depends.
-        let transfer = |group: &GroupRecord| match view.choose(registry, group) {
-            Choice::Move(Reason::Balance, to) if self.is_due(to[0], now) => {
-                view.count_transfer(to[0]);
-                Some((group.id(), (Reason::Balance, to)))
+        self.take_in_turn(groups, most, now, |group| {
+            match view.choose(registry, registry.groups.get(&group.0)?) {
+                Choice::Move(Reason::Balance, to) if due.contains(&to[0]) => {
+                    view.count_transfer(to[0]);
+                    Some(to)
+                }
+                _ => None,
             }
-            _ => None,
-        };
-        groups.into_iter().filter_map(transfer).take(most).collect()
+        })
     }
 }
 
@@ -261,6 +284,17 @@ mod tests {
             [2, 3].map(|store| u8::from(pacing.is_due(store, now)))
         });
         assert_eq!(Vec::from_iter(due), [[0, 0], [0, 0], [1, 0], [1, 0], [1, 0], [1, 0], [0, 1]]);
+    }
+
+    #[test]
+    fn groups_that_refuse_the_balance_do_not_block_the_others() {
+        let (mut pacing, start) = (Pacing::default(), Instant::now());
+        let offers = [0, 1, 2, 3].map(|round| {
+            let (groups, now) = ((1..=5).map(GroupId).collect(), start + BALANCE_INTERVAL * round);
+            let moves = pacing.take_in_turn(groups, 2, now, |_| Some(vec![2]));
+            Vec::from_iter(moves.into_keys().map(|group| group.0))
+        });
+        assert_eq!(offers, [[1, 2], [3, 4], [1, 5], [2, 3]]);
     }
 
     #[test]

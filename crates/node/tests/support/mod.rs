@@ -37,7 +37,7 @@ pub(crate) use without_snapshots;
 /// The group that the tests write to.
 pub(crate) const GROUP: GroupId = GroupId(7);
 /// The timeout for events that must happen.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A command on which the test state machine ([`Journal`]) panics, if it has applied the command [`FRAGILE`]
 /// before.
