@@ -1,10 +1,10 @@
 //! This store's view of all stores, from which [`choose`] gets its inputs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pontoon_raft_core::types::StoreId;
-use pontoon_transport::internal::LinkReport;
+use pontoon_transport::internal::{LinkReport, outages};
 use pontoon_transport::{Direction, LinkStatus};
 
 use crate::elections::leader_policy::{Candidate, Choice, choose, is_uneven};
@@ -21,12 +21,14 @@ pub fn reported_leads(links: &[LinkStatus]) -> BTreeMap<u64, usize> {
     leading.map(|link| (link.store.0, usize::try_from(link.leads).unwrap_or(usize::MAX))).collect()
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct View {
     own: u64,
     /// The parts of each voting store's [`Candidate`] that are the same for all groups.
     stores: BTreeMap<u64, Candidate>,
     reports: BTreeMap<u64, LinkReport>,
+    /// For each store, the stores that it does not reach, although this one does.
+    unreached: BTreeMap<u64, BTreeSet<u64>>,
     trusts_latencies: bool,
 }
 
@@ -50,9 +52,15 @@ impl View {
             };
             (store, candidate)
         });
+        let unreached = voting().filter_map(|record| {
+            let report = outages(transport, record.id())?;
+            let reached_here =
+                report.unreached.iter().filter(|store| node.health_of(**store).is_responsive());
+            Some((record.store, reached_here.map(|store| store.0).collect()))
+        });
         let probed = |link: &&LinkStatus| link.connected && link.direction == Direction::Outbound;
         let trusts_latencies = links.iter().filter(probed).all(|link| link.since >= LINK_AGE_MIN);
-        Self { own, stores: stores.collect(), reports, trusts_latencies }
+        Self { own, stores: stores.collect(), reports, unreached: unreached.collect(), trusts_latencies }
     }
 
     /// Returns the round-trip time between two stores: the lower of their measurements.
@@ -74,12 +82,17 @@ impl View {
     /// Decides about a group that this store leads.
     pub(super) fn choose(&self, registry: &Registry, group: &GroupRecord) -> Choice {
         let candidate = |store: u64| {
+            let common = self.stores.get(&store)?;
+            // In a partial partition, this store would take the leadership back at once, because it reaches both sides.
+            let misses_voter =
+                |unreached: &BTreeSet<u64>| group.voters().any(|it| unreached.contains(&it.store));
             Some(Candidate {
+                may_take_over: common.may_take_over && !self.unreached.get(&store).is_some_and(misses_voter),
                 is_outside_leader_zone: group
                     .leader_zone()
                     .is_some_and(|it| it != registry.sites.zone(store)),
                 quorum_latency: self.quorum_latency(group, store),
-                ..*self.stores.get(&store)?
+                ..*common
             })
         };
         let Some(leader) = candidate(self.own) else { return Choice::Stay(None) };
@@ -111,7 +124,26 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::elections::leader_policy::Reason;
     use crate::meta::{DEFAULT_GROUP, StoreRecord};
+    use crate::peers::health::StoreHealth;
+
+    #[test]
+    fn a_draining_store_keeps_a_leadership_while_only_it_reaches_all_voters() {
+        let registry =
+            Registry::bootstrap((1..=3).map(|store| StoreRecord { store, ..StoreRecord::default() }));
+        let candidate =
+            |store| Candidate { is_draining: store == 1, ..Candidate::new(store, StoreHealth::default()) };
+        let choice = |unreached: &[(u64, u64)]| {
+            let stores = (1..=3).map(|store| (store, candidate(store))).collect();
+            let unreached = unreached.iter().map(|(from, to)| (*from, [*to].into())).collect();
+            let view = View { own: 1, stores, unreached, ..View::default() };
+            view.choose(&registry, &registry.groups[&DEFAULT_GROUP.0])
+        };
+        assert_eq!(choice(&[(2, 3), (3, 2)]), Choice::Stay(None));
+        assert_eq!(choice(&[(2, 3)]), Choice::Move(Reason::Drain, vec![3]));
+        assert_eq!(choice(&[(2, 9)]), Choice::Move(Reason::Drain, vec![2, 3]), "the store 9 has no voter");
+    }
 
     #[test]
     fn the_latency_to_a_quorum_is_that_of_the_last_follower_that_it_needs() {
@@ -126,7 +158,7 @@ mod tests {
             report
         };
         let reports = (1..).zip(places.map(report)).collect();
-        let mut view = View { own: 1, stores: BTreeMap::new(), reports, trusts_latencies: true };
+        let mut view = View { own: 1, reports, ..View::default() };
         let group = &registry.groups[&DEFAULT_GROUP.0];
         let millis = |view: &View, store| view.quorum_latency(group, store).map(|time| time.as_millis());
         assert_eq!([1, 2, 3, 4, 5].map(|store| millis(&view, store)), [20, 19, 19, 20, 130].map(Some));
