@@ -26,6 +26,7 @@ on_both_servers!(
     only_a_segment_has_a_time_limit,
     a_broken_link_resumes_instead_of_starting_over,
     an_abandoned_partial_snapshot_is_discarded,
+    a_later_leader_replaces_a_partial_snapshot,
     a_retry_replaces_a_half_open_call
 );
 
@@ -390,6 +391,29 @@ fn an_abandoned_partial_snapshot_is_discarded(server: Server) {
         c.host.wait("an end", |log| log.snapshots_sent.len() > before);
         c.host.with(|log| log.snapshots_sent.last().unwrap().2)
     });
+}
+
+fn a_later_leader_replaces_a_partial_snapshot(server: Server) {
+    let mut config = common::config(0xb);
+    config.limits.snapshot_stall = Duration::from_hours(1);
+    let (a, b, c) = (Store::start(server, 0xa), Store::with(server, config), Store::start(server, 0xc));
+    for sender in [&a, &c] {
+        b.knows(sender);
+        sender.knows(&b);
+        sender.wait_up(b.id);
+    }
+    begin_endless_transfer(&a, &b);
+    drop(a);
+    let is_accepted = |group, later_terms| {
+        let (before, mut message) =
+            (c.host.with(|log| log.snapshots_sent.len()), install_snapshot(c.id, b.id));
+        message.term.0 += later_terms;
+        c.transport.send_snapshot(b.id, GroupId(group), message, image(2, 1000));
+        c.host.wait("an end", |log| log.snapshots_sent.len() > before);
+        c.host.with(|log| log.snapshots_sent.last().unwrap().2)
+    };
+    assert!(!is_accepted(1, 0) && !is_accepted(2, 1), "the first sender may still resume");
+    common::eventually("the later leader's snapshot", || is_accepted(1, 1));
 }
 
 /// The sender has lost its connection, but the receiver has not noticed. The sender's retry takes over from

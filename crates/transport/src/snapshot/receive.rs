@@ -8,7 +8,7 @@ use std::time::Duration;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::snapshot_frame::Part;
 use pontoon_raft_core::message::Message;
-use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_raft_core::types::{GroupId, StoreId, Term};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
@@ -90,6 +90,7 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     shared.admit(from, accepted_stream.claim).await.map_err(|rejection| failed(rejection.reason))?;
     let message = header.message.ok_or_else(|| failed("a header without a message"))?;
     let (group, message) = wire::install_snapshot(message, ends).map_err(|e| failed(e.to_string()))?;
+    discard_superseded(shared, group, message.term);
     let mut parked = if is_small { None } else { take_parked(shared, from, group, image) };
     let idle_limit = Instant::now() + HANDOVER_TIMEOUT;
     while overtaken && parked.is_none() && Instant::now() < idle_limit {
@@ -129,6 +130,13 @@ fn take_parked(shared: &Shared, from: StoreId, group: GroupId, image: u64) -> Op
     let mut parked = shared.snapshot_parked.lock().unwrap_or_else(PoisonError::into_inner);
     let Parked(staging) = parked.take_if(|Parked(staging)| staging.from == from)?;
     (image != 0 && (staging.image, staging.group) == (image, group)).then_some(staging)
+}
+
+/// Discards the partial snapshot of a leader before `term`. That leader may have failed, and its data would block its
+/// successor's snapshot until the stall timeout.
+fn discard_superseded(shared: &Shared, group: GroupId, term: Term) {
+    let mut parked = shared.snapshot_parked.lock().unwrap_or_else(PoisonError::into_inner);
+    drop(parked.take_if(|Parked(staging)| staging.group == group && staging.message.term < term));
 }
 
 /// Keeps a partial snapshot for the sender's next call, until the stall timeout.

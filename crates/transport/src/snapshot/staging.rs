@@ -37,7 +37,7 @@ pub(crate) struct Staging {
 }
 
 /// A partially written snapshot that waits for its sender's next gRPC call. Meanwhile the store accepts no
-/// other large snapshot.
+/// other large snapshot, except one from a later leader of the same group.
 pub(crate) struct Parked(pub(crate) Staging);
 
 /// The permit to write one incoming snapshot. A group has at most one, so a state machine never stages two at once.
