@@ -13,7 +13,6 @@ use pontoon_gateway::files::Files;
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{AuditLog, Caller, ClientConnections, Exposure, Relay, RequestTimes, StoreDialer};
 use pontoon_kv::Keyspace as KvKeyspace;
-use pontoon_kv::outcome;
 use pontoon_node::ProposeError;
 use pontoon_node::internal::Injection;
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -35,6 +34,7 @@ mod closing;
 mod connections;
 mod console;
 mod credentials;
+mod engine_read;
 mod erasures;
 mod flow;
 mod groups;
@@ -379,21 +379,19 @@ impl Admin for AdminService {
         mut request: Request<api::DescribeKeyspaceRequest>,
     ) -> Result<Response<api::DescribeKeyspaceResponse>, Status> {
         let record = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?;
-        // If no store of the keyspace responds, its definition is described without figures.
-        if self.is_remote(&record)
+        self.awake(record.id()).await;
+        let local = self.store.directory.keyspace(record.id()).filter(|keyspace| !keyspace.is_withheld());
+        // If no store with the keyspace's state responds, its definition is described without figures.
+        if (self.is_remote(&record) || local.is_none())
             && let Ok(channel) = self.forward_to_voter(&record, &mut request).await
             && let Some(answer) = remote::optional(AdminClient::new(channel).describe_keyspace(request)).await
         {
             return Ok(Response::new(answer));
         }
-        self.awake(record.id()).await;
         let keyspace = self.keyspace_among(&record, &observed(&self.store.node).alive, &Positions::new());
         let mut answer = api::DescribeKeyspaceResponse { keyspace: Some(keyspace), ..Default::default() };
-        if let Some(keyspace) = self.store.directory.keyspace(record.id()) {
-            answer = tokio::task::spawn_blocking(move || with_figures(answer, &keyspace))
-                .await
-                .map_err(|error| outcome::internal(error.to_string()))?
-                .map_err(|error| outcome::internal(error.to_string()))?;
+        if let Some(keyspace) = local {
+            answer = engine_read::blocking(move || with_figures(answer, &keyspace)).await?;
         }
         Ok(Response::new(answer))
     }

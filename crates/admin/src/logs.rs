@@ -30,6 +30,7 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::lifecycle::check_log_change;
 use super::AdminService;
+use crate::engine_read::blocking;
 
 /// The most entry bytes in one response.
 const PAGE_BYTES: usize = 1 << 20;
@@ -442,13 +443,4 @@ impl Follower {
         self.call.count(response.encoded_len());
         Ok(Some((response, self)))
     }
-}
-
-/// Runs `read` on the blocking pool, because engine reads may wait for the disk.
-async fn blocking<T: Send + 'static>(
-    read: impl FnOnce() -> Result<T, pontoon_kv::StoreError> + Send + 'static,
-) -> Result<T, Status> {
-    let done = tokio::task::spawn_blocking(read).await;
-    done.map_err(|error| outcome::internal(error.to_string()))?
-        .map_err(|error| outcome::internal(error.to_string()))
 }

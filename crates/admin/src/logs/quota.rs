@@ -14,8 +14,9 @@ use pontoon_proto::v1::KeyspaceLimits;
 use pontoon_registry::meta_command::{Change, LimitGroup};
 use tonic::Status;
 
-use super::{BARRIER_TIMEOUT, blocking};
+use super::BARRIER_TIMEOUT;
 use crate::AdminService;
+use crate::engine_read::blocking;
 
 /// The longest time for which a write waits for the registry to record the own quota of a log above the default.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);

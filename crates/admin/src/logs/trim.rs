@@ -20,8 +20,9 @@ use pontoon_registry::GroupKind;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::{LogLocation, blocking, id_bytes, not_read, refused};
+use super::{LogLocation, id_bytes, not_read, refused};
 use crate::AdminService;
+use crate::engine_read::blocking;
 use crate::keyspaces::definition::Leniency;
 
 fn check(request: &api::TrimLogRequest) -> Result<(), Status> {
