@@ -1,6 +1,6 @@
 //! Seeded tests of the format, on a bucket in memory. `PONTOON_SEED=N` chooses other cases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,11 +15,13 @@ use pontoon_testing::Random;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use crate::format::batch::Builder;
+use crate::format::batch::{self, Builder};
 use crate::format::envelope::tests::bucket;
-use crate::format::envelope::{Header, wrap};
+use crate::format::envelope::{Header, PieceWriter, wrap};
+use crate::format::keys;
 use crate::format::segment::{self, Method, Segment, Summary};
 use crate::format::timeline::Sample;
+use crate::reader::survey::check_unless_erased;
 use crate::store::continuous::bucket_view::BucketView;
 use crate::store::continuous::pruning;
 use crate::{Catalogue, Download, Inventory, Kind, Piece, SavedGroup, Until, assemble, verify_batches};
@@ -81,8 +83,7 @@ async fn restored(bucket: &Bucket, group: u64, until: Until) -> Result<Vec<u8>, 
 #[tokio::test]
 async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
     const KEEP: u64 = 40;
-    // With the default registry, pruning treats no group as deleted.
-    let (bucket, mut random, registry) = (bucket(), seeded(), Registry::default());
+    let (bucket, mut random) = (bucket(), seeded());
     // The last index of each log at each second.
     let (mut history, mut counts) = (BTreeMap::<(u64, u64), u64>::new(), Vec::new());
     for second in 10..400 {
@@ -117,16 +118,18 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
         if second % 30 != 29 || second < KEEP + 10 {
             continue;
         }
-        let bucket_view = BucketView::check(&bucket, u64::MAX, Duration::ZERO).await.expect("loaded");
-        pruning::prune(&bucket, &registry, &bucket_view, 1000 * (second - KEEP)).await.expect("pruned");
+        let bucket_view = prune(&bucket, 1000 * (second - KEEP)).await;
         counts.push(segment::list(&bucket).await.expect("listed").len());
-        let inventory = Inventory::load(&bucket).await.expect("loaded");
+        // The second listing has read its cutoff before any pruning.
+        let inventories = [Inventory::load(&bucket).await, Inventory::list(&bucket, 0).await];
         for group in 1..=5 {
-            let survey = inventory.survey(group).await.expect("listed");
-            assert!(
-                survey.ranges.len() == 1 && survey.is_latest_restorable,
-                "{group} at {second}: {survey:?}"
-            );
+            for inventory in &inventories {
+                let survey = inventory.as_ref().expect("loaded").survey(group).await.expect("listed");
+                assert!(
+                    survey.ranges.len() == 1 && survey.is_latest_restorable,
+                    "{group} at {second}: {survey:?}"
+                );
+            }
             assert_eq!(bucket_view.tip(group).map(|tip| tip.at.index), Some(history[&(group, second)]));
             for then in [second - KEEP, second - random.below(KEEP), second] {
                 let expected = log_file(group, 0, history[&(group, then)]);
@@ -163,6 +166,30 @@ async fn a_copy_that_is_pruned_during_a_verification_is_no_problem() {
     assert!(matches!(&problems[..], [problem] if problem.contains(&newest)), "{problems:?}");
 }
 
+#[tokio::test]
+async fn a_group_that_is_erased_during_a_verification_is_no_problem() {
+    let (bucket, group) =
+        (keys::tests::bucket("a").below("h"), SavedGroup { id: 1, is_log: true, ..SavedGroup::default() });
+    let key = keys::obtain(&bucket, 1).await.expect("created").key;
+    let (piece, header) = backup((None, 1), 1);
+    let batch = Segment { start_ms: 1000, writer: 0, is_cold: true }.batch(0);
+    for (name, header) in [(&batch, batch::streamed(1, piece, &header)), (&piece.copy(1), header)] {
+        let mut writer = PieceWriter::new(&bucket, name, header, Some(&key), 0);
+        let written = writer.write(log_file(1, 0, 1).into()).await;
+        writer.end(written).await.expect("stored");
+    }
+    let survey = crate::survey(&bucket, 1).await.expect("listed");
+    let count_problems = async || {
+        let of_batch = check_unless_erased(&bucket, &batch, &BTreeSet::new()).await.err();
+        (survey.verify_objects(&bucket, &group).await.len(), of_batch.iter().count())
+    };
+    assert_eq!(count_problems().await, (0, 0));
+    bucket.destroy_data_keys(1).await.expect("lost");
+    assert_eq!(count_problems().await, (1, 1));
+    keys::erase(&bucket, 1).await.expect("erased");
+    assert_eq!(count_problems().await, (0, 0));
+}
+
 /// Stores full copies of log 1 at the seconds 1, 2 and 3, each as an object of its own. Returns their names.
 async fn put_copies(bucket: &Bucket) -> [String; 3] {
     let mut names = Vec::new();
@@ -175,10 +202,11 @@ async fn put_copies(bucket: &Bucket) -> [String; 3] {
     names.try_into().expect("three names")
 }
 
-async fn prune(bucket: &Bucket, cutoff_ms: u64) {
+async fn prune(bucket: &Bucket, cutoff_ms: u64) -> BucketView {
     let bucket_view = BucketView::check(bucket, u64::MAX, Duration::ZERO).await.expect("loaded");
     // With the default registry, pruning treats no group as deleted.
     pruning::prune(bucket, &Registry::default(), &bucket_view, cutoff_ms).await.expect("pruned");
+    bucket_view
 }
 
 #[tokio::test]

@@ -26,6 +26,11 @@ pub(crate) async fn erased(history: &Bucket) -> Result<BTreeSet<u64>, BucketErro
     history.list(ERASED, None).try_filter_map(|object| ready(Ok(id(&object.name)))).try_collect().await
 }
 
+/// Returns whether a group has the marker of an erasure.
+pub(crate) async fn is_erased(history: &Bucket, group: u64) -> Result<bool, BucketError> {
+    Ok(group != DIRECTORY_OWNER && history.without_key().get(&marker(group)).await?.is_some())
+}
+
 /// Marks a group as erased, and destroys its keys.
 pub(crate) async fn erase(history: &Bucket, group: u64) -> Result<(), BucketError> {
     // A bucket with a retention policy refuses to replace the marker.
@@ -38,7 +43,7 @@ pub(crate) async fn erase(history: &Bucket, group: u64) -> Result<(), BucketErro
 
 /// Destroys a group's keys if it has a marker, and returns whether it has.
 async fn destroy_if_erased(history: &Bucket, group: u64) -> Result<bool, BucketError> {
-    let is_erased = group != DIRECTORY_OWNER && history.without_key().get(&marker(group)).await?.is_some();
+    let is_erased = is_erased(history, group).await?;
     if is_erased {
         history.destroy_data_keys(group).await?;
     }

@@ -19,8 +19,6 @@ use crate::reader::stored::{Location, Locations, Stored};
 use crate::store::continuous::pruning;
 
 const CONCURRENT_CHECKS: usize = 8;
-/// The number of times that a listing is repeated because a store has pruned the backup meanwhile.
-const RELISTINGS_MAX: usize = 2;
 
 /// A contiguous range of restore points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,13 +54,15 @@ pub struct Survey {
 
 impl Survey {
     /// Downloads and decodes the group's backups that are objects of their own ([`Self::pieces`]). Returns
-    /// one message for each that fails, unless a store has pruned it since the listing.
+    /// one message for each that fails, unless it was pruned or its group erased since the listing.
     pub async fn verify_objects(&self, bucket: &Bucket, group: &SavedGroup) -> Vec<String> {
         let check = async |piece: &(Piece, u64)| {
             let point =
                 RestorePoint { locations: self.locations.clone(), ..RestorePoint::end_of(vec![*piece]) };
             let error = assemble(bucket, group, &point, std::io::sink()).await.err()?;
-            (!self.is_pruned(bucket, group.id, &piece.0).await).then_some(error)
+            let is_gone = self.is_pruned(bucket, group.id, &piece.0).await
+                || keys::is_erased(bucket, group.id).await.unwrap_or(false);
+            (!is_gone).then_some(error)
         };
         let checked = stream::iter(&self.pieces).map(check).buffered(CONCURRENT_CHECKS);
         checked.filter_map(async |error| error.map(|error| error.to_string())).collect().await
@@ -133,19 +133,11 @@ impl Inventory {
     /// # Errors
     /// The bucket cannot be read.
     pub async fn load(bucket: &Bucket) -> Result<Self, BucketError> {
-        let mut inventory = Self::list(bucket, pruning::cutoff_ms(bucket).await?).await?;
-        // By an outdated cutoff, the objects that were pruned during the listing would look like a gap.
-        for _ in 0..RELISTINGS_MAX {
-            let cutoff_ms = pruning::cutoff_ms(bucket).await?;
-            if cutoff_ms == inventory.cutoff_ms {
-                break;
-            }
-            inventory = Self::list(bucket, cutoff_ms).await?;
-        }
-        Ok(inventory)
+        Self::list(bucket, pruning::cutoff_ms(bucket).await?).await
     }
 
-    async fn list(bucket: &Bucket, cutoff_ms: u64) -> Result<Self, BucketError> {
+    /// Like [`load`](Self::load), with a pruning cutoff that may be outdated.
+    pub(crate) async fn list(bucket: &Bucket, cutoff_ms: u64) -> Result<Self, BucketError> {
         let (mut groups, mut problems) = (BTreeMap::<u64, Spans>::new(), Vec::new());
         let segments = segment::list(bucket).await?.into_iter();
         let segments =
@@ -163,7 +155,8 @@ impl Inventory {
         }
         Ok(Self {
             bucket: bucket.clone(),
-            cutoff_ms,
+            // By the earlier cutoff, the objects that a store has pruned during the listing would look like a gap.
+            cutoff_ms: pruning::cutoff_ms(bucket).await?,
             groups,
             legacy: compat::groups::ids(bucket).await?,
             problems,
@@ -283,8 +276,9 @@ pub async fn verify_batches(bucket: &Bucket, group: Option<u64>) -> Result<Check
         };
         let numbers: Vec<_> =
             summary.batches.iter().filter(|n| group.is_none_or(|id| groups_in(*n).contains(&id))).collect();
-        let check =
-            |number| async move { (number, check_batch(bucket, &segment.batch(number), erased).await) };
+        let check = |number| async move {
+            (number, check_unless_erased(bucket, &segment.batch(number), erased).await)
+        };
         let mut results = stream::iter(numbers).map(check).buffered(CONCURRENT_CHECKS);
         while let Some((number, result)) = results.next().await {
             checked.count += 1;
@@ -297,6 +291,18 @@ pub async fn verify_batches(bucket: &Bucket, group: Option<u64>) -> Result<Check
         }
     }
     Ok(checked)
+}
+
+/// Checks a batch. If that fails, it checks it again without the groups that were erased after those in `erased`.
+pub(crate) async fn check_unless_erased(
+    bucket: &Bucket,
+    name: &str,
+    erased: &BTreeSet<u64>,
+) -> Result<(), BucketError> {
+    match check_batch(bucket, name, erased).await {
+        Err(error) if error.is_unusable() => check_batch(bucket, name, &keys::erased(bucket).await?).await,
+        checked => checked,
+    }
 }
 
 #[cfg(test)]
