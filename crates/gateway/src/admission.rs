@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 use pontoon_flow::tenant_pool::Holder;
 use pontoon_kv::internal::{Accounts, OpenConnection};
 use pontoon_raft_core::types::GroupId;
-use pontoon_tls::EvictionHandle;
+use pontoon_tls::{ConnectionId, EvictionHandle};
 use tokio::task::futures::TaskLocalFuture;
 
 pub(crate) use charge::Charge;
@@ -101,15 +101,18 @@ impl Account {
 
     /// Creates the account of a connection that belongs to no store.
     pub(crate) fn for_connection() -> Arc<Self> {
-        Self::for_accepted(None, Arc::default())
+        Self::for_accepted(ConnectionId::default(), None, Arc::default())
     }
 
     /// Creates the account of a new connection to the store with these pools. Its tenant is that of its latest request.
-    pub(crate) fn for_accepted(eviction_handle: Option<Arc<EvictionHandle>>, pools: Arc<Pools>) -> Arc<Self> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
+    pub(crate) fn for_accepted(
+        id: ConnectionId,
+        eviction_handle: Option<Arc<EvictionHandle>>,
+        pools: Arc<Pools>,
+    ) -> Arc<Self> {
         let slot = eviction_handle.map(|eviction_handle| Box::new(Slot::new(eviction_handle)));
         let ordinal = pools.accepted.fetch_add(1, Relaxed);
-        Arc::new(Self { slot, ..Self::new(NEXT.fetch_add(1, Relaxed), ordinal, pools) })
+        Arc::new(Self { slot, ..Self::new(id.0, ordinal, pools) })
     }
 
     /// Returns the connection's id. Later connections have higher ones.
@@ -140,7 +143,7 @@ impl Account {
     pub(crate) fn current_in(pools: &Arc<Pools>) -> Arc<Self> {
         CURRENT
             .try_with(|scope| Arc::clone(&scope.account))
-            .unwrap_or_else(|_| Self::for_accepted(None, Arc::clone(pools)))
+            .unwrap_or_else(|_| Self::for_accepted(ConnectionId::default(), None, Arc::clone(pools)))
     }
 
     /// Returns a charge of zero against the memory for unsent responses.

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::trust::BoundCredential;
@@ -11,6 +12,7 @@ type Kept = Vec<(u64, Box<dyn Any + Send>)>;
 /// Values that are dropped when the connection closes. Clones refer to the same connection.
 #[derive(Clone, Default)]
 pub struct ConnectionState {
+    id: ConnectionId,
     kept: Arc<Mutex<Kept>>,
     pub(crate) credential: Option<Arc<BoundCredential>>,
 }
@@ -21,16 +23,23 @@ impl fmt::Debug for ConnectionState {
     }
 }
 
-/// Tells an open connection from all other open ones. The client's address does not: a machine can use one port for
-/// connections to several listeners.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ConnectionId(usize);
+/// Identifies a connection within this process. The client's address does not, because a machine can use one port for
+/// connections to several listeners. The default is a new id, which is higher than all earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionId(pub u64);
+
+impl Default for ConnectionId {
+    fn default() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
 
 impl ConnectionState {
-    /// Returns the connection's id. A later connection may reuse it once this one has closed.
+    /// Returns the connection's id.
     #[must_use]
     pub fn id(&self) -> ConnectionId {
-        ConnectionId(Arc::as_ptr(&self.kept).addr())
+        self.id
     }
 
     /// Stores the result of `make` under `key`, unless the key already has a value.

@@ -162,10 +162,12 @@ pub(crate) async fn serve(
         let sniffed = Box::pin(SniffedStream::sniff_in_time(io, stop.clone()));
         tasks.spawn(async move {
             let Some(connection) = sniffed.await else { return };
-            let account = Account::for_accepted(connection.io.eviction_handle(), Arc::clone(&state.pools));
+            let id = connection.io.connect_info().belongings.id();
+            let account =
+                Account::for_accepted(id, connection.io.eviction_handle(), Arc::clone(&state.pools));
             if connection.ready.starts_with(PREFACE) {
                 let (rules, info) = (state.rules, connection.io.connect_info());
-                let dismissal = Arc::new(Dismissal::new(info.belongings.id()));
+                let dismissal = Arc::new(Dismissal::default());
                 let _listed =
                     state.open.as_ref().map(|open| open.list(account.connection(), Arc::clone(&dismissal)));
                 let client = Client {

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use http::{HeaderMap, Response};
 use pontoon_proto::metadata::{AS_LEADER, FENCED, FORWARDED, KEYSPACE, NOT_SERVED};
-use pontoon_tls::ConnectionId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -36,7 +35,6 @@ pub(crate) struct Dismissal {
     streams_end: CancellationToken,
     /// Whether the client has dialled a name that several stores share. Its first request tells.
     pub(super) is_movable: OnceLock<bool>,
-    pub(super) connection: ConnectionId,
 }
 
 /// Whether a response says that another cluster may serve the keyspace.
@@ -45,10 +43,6 @@ pub(crate) fn is_not_served<B>(response: &Response<B>) -> bool {
 }
 
 impl Dismissal {
-    pub(super) fn new(connection: ConnectionId) -> Self {
-        Self { connection, ..Self::default() }
-    }
-
     /// Ends the connection if another cluster may serve this request, unless the client is another store.
     pub(crate) fn observe<B>(&self, request: &HeaderMap, response: &Response<B>) {
         // A client that names keyspaces by metadata has dialled the cluster, and may only be asking whether one exists.

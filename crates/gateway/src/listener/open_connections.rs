@@ -138,9 +138,10 @@ impl ClientConnections {
     #[must_use]
     pub fn shed(&self, amount: ShedAmount, caller: Option<ConnectionId>) -> ShedConnectionsResponse {
         let mut open = self.0.lock();
-        let is_client = |it: &Dismissal| it.is_movable.get().is_some() && Some(it.connection) != caller;
+        let is_client =
+            |id: &&u64| open[*id].is_movable.get().is_some() && Some(ConnectionId(**id)) != caller;
         let (movable, direct): (Vec<u64>, Vec<u64>) =
-            open.keys().filter(|id| is_client(&open[*id])).partition(|id| open[*id].is_movable());
+            open.keys().filter(is_client).partition(|id| open[*id].is_movable());
         let count = match amount {
             ShedAmount::Count(count) => count,
             ShedAmount::Percent(percent) => (movable.len() * percent).div_ceil(100),
