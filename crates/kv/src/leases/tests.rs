@@ -92,6 +92,21 @@ fn an_abandoned_lease_ends_within_twice_its_ttl_while_leaders_change_or_restart(
 }
 
 #[test]
+fn a_rolling_restart_adds_a_ttl_only_if_a_replica_leads_directly_after_its_restart() {
+    let t = Instant::now();
+    let mut replicas = Replicas::new(t);
+    // Each step restarts a replica, and then elects a leader. Only the replica 1 leads directly after its restart. The replica 0
+    // has learned the original deadline from a note.
+    let steps = [(10, 2, 1), (20, 0, 2), (30, 1, 1), (40, 2, 0)];
+    let left = steps.map(|(second, restarted, leader)| {
+        replicas.restart(restarted, t + seconds(second));
+        replicas.elect(leader, t + seconds(second));
+        replicas.left(t + seconds(second)).as_secs()
+    });
+    assert_eq!(left, [50, 40, 60, 20]);
+}
+
+#[test]
 fn no_leader_has_a_deadline_before_the_last_promise() {
     for seed in 0..200 {
         let mut now = Instant::now();

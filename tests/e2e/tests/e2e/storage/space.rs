@@ -18,6 +18,7 @@ use pontoon_proto::etcdserverpb::{
 use serde_json::Value;
 use tonic::Code;
 
+use super::single_store::offline;
 use crate::membership::zones::{create, tenants};
 
 const MIB: u64 = 1 << 20;
@@ -320,6 +321,54 @@ async fn a_repair_that_does_not_fit_waits_for_space_and_says_so() {
     assert!(!cluster.log(0).contains("setting a damaged state aside"));
     disk.free();
     until_repaired(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_whose_checkpoint_finds_the_disk_full_is_saved_once_there_is_space() {
+    const VALUE: &str = "a value in a damaged page";
+    let mut cluster = Cluster::new(1, &[KEEP_HISTORY, "--scrub-interval=off"]);
+    cluster.restart_all();
+    cluster.kill(0);
+    let Some(disk) = SmallDisk::mount(&cluster.data_dir(0).join("kv"), 256) else {
+        return pontoon_testing::skip("root, to mount a tmpfs");
+    };
+    let stop = |cluster: &mut Cluster| {
+        cluster.signal(0, "TERM");
+        assert_eq!(cluster.wait_exit(0), Some(0));
+    };
+    cluster.restart_all();
+    cluster.put(0, "k", VALUE).await;
+    stop(&mut cluster);
+    for file in fs::read_dir(cluster.data_dir(0).join("kv/segments")).expect("a directory") {
+        let file = file.expect("a file").path();
+        let mut bytes = fs::read(&file).expect("reads");
+        if let Some(at) = bytes.windows(VALUE.len()).position(|it| it == VALUE.as_bytes()) {
+            bytes[at..at + VALUE.len()].fill(0);
+            fs::write(file, bytes).expect("writes");
+        }
+    }
+    cluster.restart_all();
+    // The engine frees its ballast when the disk is full, so that space must be taken too.
+    retry("a full disk", || async {
+        disk.fill(0);
+        let has_ballast = cluster.data_dir(0).join("kv/BALLAST").exists();
+        if has_ballast { Err("the ballast is left".to_owned()) } else { Ok(()) }
+    })
+    .await;
+    disk.fill(0);
+    assert_eq!(cluster.range(0, "k", false).await.kvs[0].value, VALUE);
+    retry("a failed checkpoint", || async {
+        let log = cluster.log(0);
+        let has_failed = log.contains("found a damaged page") && log.contains("cannot checkpoint");
+        if has_failed { Ok(()) } else { Err(log) }
+    })
+    .await;
+
+    disk.free();
+    until_repaired(&cluster).await;
+    stop(&mut cluster);
+    let (_, verified) = offline(&cluster, 0, &["verify"]);
+    assert!(verified.contains("no damage in"), "{verified}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
