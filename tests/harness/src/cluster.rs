@@ -334,6 +334,15 @@ impl Cluster {
         self.stores[i].wait_ready(PATIENCE).unwrap_or_else(|error| panic!("{error}"));
     }
 
+    /// Waits until the store's `/readyz` succeeds. Its replicas have then caught up.
+    pub async fn until_readyz(&self, i: usize) {
+        retry("a ready store", || async {
+            let (code, report) = self.admin(i).page("/readyz")?;
+            (code == 200).then_some(()).ok_or(report)
+        })
+        .await;
+    }
+
     /// The store's log so far.
     pub fn log(&self, i: usize) -> String {
         self.stores[i].read_log()

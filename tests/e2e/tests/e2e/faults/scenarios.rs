@@ -46,6 +46,10 @@ async fn play(scenarios: &[Scenario]) {
     let mut cluster = Cluster::start_open(Open::CrashPoint, 3, ALLOWED);
     cluster.put(0, "warm", "up").await;
     for Scenario { title, through, victim, point, late } in scenarios {
+        // A replica that is still catching up forwards the call, and so passes none of the crash points of a relayed command.
+        for i in 0..3 {
+            cluster.until_readyz(i).await;
+        }
         let leader = cluster.leader(&[0, 1, 2]).await;
         let followers: Vec<_> = (0..3).filter(|i| *i != leader).collect();
         let place = |who: Who| match who {

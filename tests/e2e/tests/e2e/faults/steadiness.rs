@@ -159,14 +159,6 @@ impl Run {
         self.route_around(None);
     }
 
-    async fn until_ready(&self, store: usize) {
-        retry("a ready store", || async {
-            let (code, report) = self.cluster.admin(store).page("/readyz")?;
-            (code == 200).then_some(()).ok_or(report)
-        })
-        .await;
-    }
-
     async fn calls(&self, event: &str) -> Calls {
         let calls = self.fleet.check().await.unwrap_or_else(|error| panic!("{event}: {error}"));
         eprintln!("{event}: {calls}");
@@ -185,7 +177,7 @@ impl Run {
         self.cluster.cli(0).run(&["store", "add", &self.cluster.stores[FOUNDERS].peer_address()]);
         self.spawn(FOUNDERS);
         self.cluster.wait_ready(FOUNDERS);
-        self.until_ready(FOUNDERS).await;
+        self.cluster.until_readyz(FOUNDERS).await;
         self.require_no_error("a scale-out").await;
 
         self.cluster.cli(0).run(&["store", "undrain", &name(NEIGHBOUR)]);
@@ -203,7 +195,7 @@ impl Run {
         self.fleet.remove(VICTIM);
         self.spawn(VICTIM);
         self.cluster.wait_ready(VICTIM);
-        self.until_ready(VICTIM).await;
+        self.cluster.until_readyz(VICTIM).await;
         self.require_no_error("a graceful restart").await;
     }
 
@@ -245,7 +237,7 @@ impl Run {
             Fault::FarBehind => self.return_far_behind(&event, began).await,
             Fault::HangingDisk => drop(hang),
         }
-        self.until_ready(VICTIM).await;
+        self.cluster.until_readyz(VICTIM).await;
         self.require_brief_outage(&event, began).await;
         self.fleet.remove(VICTIM);
     }

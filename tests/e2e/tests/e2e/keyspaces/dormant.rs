@@ -179,10 +179,7 @@ async fn a_store_is_ready_only_when_its_dormant_replicas_have_caught_up() {
     }
     cluster.keys(0, "t0").put("k", "last").await;
     cluster.spawn(2);
-    retry("readiness", || async {
-        cluster.admin(2).page("/readyz").and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
-    })
-    .await;
+    cluster.until_readyz(2).await;
     (0..2).for_each(|i| cluster.kill(i));
     let value = cluster.keys(2, "t0").serializable().get("k").await.expect("the key");
     assert!(value == "last", "a stale value of {} bytes", value.len());

@@ -212,10 +212,7 @@ async fn four_stores_in_three_zones_outlive_the_zone_that_has_two() {
     }
     let (_, out, _) = pontoon_at(&cluster, 2, &["status", "--problems"]);
     assert!(out.contains("store-down") && !out.contains("no quorum: 2 of 4"), "{out}");
-    retry("readiness", || async {
-        cluster.admin(2).page("/readyz").and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
-    })
-    .await;
+    cluster.until_readyz(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
