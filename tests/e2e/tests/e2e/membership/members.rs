@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use pontoon_harness::{
-    Cli, Cluster, Load, Process, addressed, all_there, etcdctl, in_touch, states, until, voters,
+    Cli, Cluster, Load, Process, addressed, all_there, etcdctl, in_touch, retry, states, until, voters,
 };
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
@@ -313,22 +313,23 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
     cluster.restart(leader);
     assert_eq!(cluster.wait_exit(3), Some(0), "{}", cluster.log(3));
     until("store 1 has applied the removal", || states(&cluster, 1).len() == 4).await;
-    until("nothing moves", || cluster.cli(1).json(&["moves"])["moves"].as_array().is_some_and(Vec::is_empty))
-        .await;
-    let list = cluster.cli(1).json(&["store", "list"]);
-    let loads: Vec<_> = list["stores"]
-        .as_array()
-        .expect("a list")
-        .iter()
-        .map(|s| s["replicas"].as_u64().expect("a number"))
-        .collect();
-    assert_eq!(loads.len(), 4);
-    assert!(loads.iter().max().expect("four") - loads.iter().min().expect("four") <= 1, "{loads:?}");
-    let keyspaces = cluster.cli(1).json(&["keyspace", "list"]);
-    for keyspace in keyspaces["keyspaces"].as_array().expect("a list") {
-        let wanted = keyspace["replicas_wanted"].as_u64().map(|n| n.min(4) as usize);
-        assert_eq!(keyspace["replicas"].as_array().map(Vec::len), wanted, "{keyspace}");
-    }
+    // The planner may begin another move after a moment without any.
+    retry("settled and balanced replicas", || async {
+        let list =
+            |args: &[&str], field: &str| cluster.cli(1).json(args)[field].as_array().expect("a list").clone();
+        let (stores, keyspaces) =
+            (list(&["store", "list"], "stores"), list(&["keyspace", "list"], "keyspaces"));
+        let mut loads: Vec<_> = stores.iter().map(|it| it["replicas"].as_u64().expect("a number")).collect();
+        loads.sort_unstable();
+        let is_complete = |keyspace: &Value| {
+            let wanted = keyspace["replicas_wanted"].as_u64().map(|n| n.min(4) as usize);
+            keyspace["replicas"].as_array().map(Vec::len) == wanted
+        };
+        let is_balanced = matches!(loads[..], [least, _, _, most] if most - least <= 1);
+        let is_settled = keyspaces.iter().all(is_complete) && list(&["moves"], "moves").is_empty();
+        if is_balanced && is_settled { Ok(()) } else { Err(format!("{loads:?} {keyspaces:?}")) }
+    })
+    .await;
     let acknowledged = load.end().await;
     all_there(&cluster, &[0, 1, 2, 4], &acknowledged).await;
 }
@@ -505,6 +506,7 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     etcdctl(&cluster, 0, &["member", "update", &id, &format!("--peer-urls={url}")]);
     cluster.spawn_existing(3);
     cluster.wait_ready(3);
+    until("the first store reaches the new one", || in_touch(&cluster, 0) == 4).await;
     // A running store would undo the change.
     let update = ["member", "update", &id, "--peer-urls=https://127.0.0.1:1"];
     let (ok, _, error) = etcdctl::attempt(&cluster.admin(0), &update, None);
