@@ -9,7 +9,7 @@ use std::time::Duration;
 use pontoon_client::Client;
 use pontoon_harness::{ALLOWED, Cluster, Load, Open, all_there, arm, died, once, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
-use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use serde_json::Value;
 
 use Who::{Follower2, Follower3, Leader};
@@ -251,8 +251,12 @@ async fn disruptive_server() {
     let follower = (leader + 1) % 3;
     arm(&cluster, follower, "stop-raft-rpc");
     retry("it has lost its leader, and asks for votes in vain", || async {
-        // A quiesced group sends no messages, so wake it with a write.
+        // A quiesced replica has no timers. The follower misses the leader's write, so a read must wake it.
         cluster.put(leader, "w/x", "2").await;
+        let (mut kv, read) =
+            (cluster.kv(follower).await, RangeRequest { key: "w/x".into(), ..RangeRequest::default() });
+        let read = tokio::time::timeout(Duration::from_millis(200), kv.range(read)).await;
+        assert!(!matches!(read, Ok(Ok(_))), "it has confirmed a read without its leader");
         let status = statuses(&cluster, &[follower]).remove(0);
         if status["leader"].is_null() { Ok(()) } else { Err(status.to_string()) }
     })
