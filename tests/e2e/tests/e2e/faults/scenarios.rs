@@ -583,7 +583,7 @@ async fn install_snapshot_rpc() {
         async move { through.txn(once("after")).await.map_err(|e| e.to_string()) }
     });
     let _ = answer.await;
-    let found = through.range(pontoon_proto::etcdserverpb::RangeRequest {
+    let found = through.range(RangeRequest {
         key: "w/".into(),
         range_end: "w0".into(),
         count_only: true,
