@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rustls::NamedGroup;
 use rustls::crypto::CryptoProvider;
 #[cfg(feature = "aws-lc-rs")]
 use rustls::crypto::aws_lc_rs as library;
@@ -24,7 +25,10 @@ pub(crate) const SUPPORTED: &str = if cfg!(feature = "aws-lc-rs") {
     expect(deprecated, reason = "ring lacks ML-KEM, which the feature adds")
 )]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(library::default_provider())
+    let mut provider = library::default_provider();
+    // A dialer sends a key share for its first group, and P-384 is by far the slowest.
+    provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::secp384r1);
+    Arc::new(provider)
 }
 
 /// Names the library, and its FIPS mode if that is in effect.

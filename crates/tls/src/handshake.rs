@@ -24,6 +24,7 @@ use crate::connect::HANDSHAKE_MAX;
 use crate::connection_info::ConnectionInfo;
 use crate::eviction::source_of;
 use crate::first_bytes::FirstBytes;
+use crate::key_exchange::FirstCurve;
 use crate::reload::{Audience, ServerTls};
 use crate::revocation::Revocations;
 use crate::server_stream::{ServerStream, invalid};
@@ -71,8 +72,8 @@ pub(crate) struct Established {
     pub(crate) revocation: Option<(oneshot::Receiver<()>, Arc<Revocations>)>,
 }
 
-/// Reads into `bytes` until the ClientHello is complete. Returns its server name.
-async fn read_hello(socket: &mut TcpStream, bytes: &mut Vec<u8>) -> io::Result<Option<String>> {
+/// Reads into `bytes` until the ClientHello is complete. Returns its server name and its first curve.
+async fn read_hello(socket: &mut TcpStream, bytes: &mut Vec<u8>) -> io::Result<(Option<String>, FirstCurve)> {
     socket.readable().await?;
     let mut acceptor = Box::<Acceptor>::default();
     loop {
@@ -86,10 +87,11 @@ async fn read_hello(socket: &mut TcpStream, bytes: &mut Vec<u8>) -> io::Result<O
             match acceptor.accept() {
                 Ok(None) => {}
                 Ok(Some(accepted)) => {
-                    let server_name = accepted.client_hello().server_name().map(str::to_owned);
+                    let hello = accepted.client_hello();
+                    let curve = FirstCurve::of(hello.named_groups().unwrap_or_default());
                     // Thousands of clients may wait for their turn.
                     bytes.shrink_to_fit();
-                    return Ok(server_name);
+                    return Ok((hello.server_name().map(str::to_owned), curve));
                 }
                 Err((error, mut alert)) => {
                     let mut record = Vec::new();
@@ -142,7 +144,7 @@ impl Handshakes {
         let reason = |error: io::Error| tls_error(&error).map_or_else(|| error.to_string(), describe);
         let mut bytes = Vec::new();
         let hello = timeout(HANDSHAKE_MAX, read_hello(&mut socket, &mut bytes)).await.map_err(too_long)?;
-        let server_name = hello.map_err(|error| {
+        let (server_name, curve) = hello.map_err(|error| {
             if let Some(error) = tls_error(&error) {
                 report(&self.tls.trust(), error, (remote, None, FirstBytes::of(&bytes)), None);
             }
@@ -158,7 +160,7 @@ impl Handshakes {
         let threads = THREADS.as_ref().map_err(|error| format!("no thread can run handshakes: {error}"))?;
         let (tls, client) = (self.tls.clone(), (remote, server_name.clone(), FirstBytes::of(&bytes)));
         let handshake = threads.spawn(async move {
-            let (config, verifier) = tls.config();
+            let (config, verifier) = tls.config(curve);
             let (stream, verdict) = with_verdict(async {
                 let mut stream = ServerStream::start(socket, config, bytes)?;
                 drop(turn);

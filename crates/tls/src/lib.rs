@@ -44,6 +44,7 @@ mod files;
 mod first_bytes;
 mod handshake;
 pub mod issue;
+mod key_exchange;
 mod observed;
 mod policy;
 mod preface;

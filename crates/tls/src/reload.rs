@@ -13,6 +13,7 @@ use rustls::sign::SingleCertAndKey;
 use crate::certificate::validity;
 use crate::connect::ClientTls;
 use crate::files::{Certificate, TlsError, authorities, file_error};
+use crate::key_exchange::{FirstCurve, ServerConfigs};
 use crate::policy::TlsPolicy;
 use crate::reloader::Reloader;
 use crate::self_check::{SelfCheck, SharedCheck};
@@ -53,7 +54,7 @@ struct Server {
 /// A listener's TLS configuration, as loaded from its certificate, key and CA files.
 #[derive(Debug)]
 struct Loaded {
-    config: Arc<ServerConfig>,
+    configs: ServerConfigs,
     verifier: Option<Arc<Verifier>>,
     /// The listener's own certificate, without its chain.
     leaf: Option<CertificateDer<'static>>,
@@ -230,9 +231,9 @@ impl ServerTls {
     }
 
     /// The configuration with the current certificates, and its verifier if it asks clients for certificates.
-    pub(crate) fn config(&self) -> (Arc<ServerConfig>, Option<Arc<Verifier>>) {
+    pub(crate) fn config(&self, curve: FirstCurve) -> (Arc<ServerConfig>, Option<Arc<Verifier>>) {
         let now = self.server.now.load();
-        (Arc::clone(&now.config), now.verifier.clone())
+        (now.configs.for_client(curve), now.verifier.clone())
     }
 
     pub(crate) fn trust(&self) -> SharedTrust {
@@ -338,28 +339,29 @@ fn server_config(
         );
         return Err(file_error(&certificate.key, what));
     }
-    let builder = policy.builder(ServerConfig::builder_with_provider);
     let (mut authority_keys, mut authority_valid, mut verifier) = (Vec::new(), None, None);
     let mut keys = AuthorityKeys::default();
-    let builder = match client_authority {
-        None => builder.with_no_client_auth(),
-        Some(path) => {
-            let listener = authorities(path, policy)?;
-            authority_keys
-                .extend(listener.roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()));
-            let each = listener.certificates().chunks(1).filter_map(validity);
-            authority_valid = each.max_by_key(|valid| valid.end);
-            keys = AuthorityKeys::of(&listener, &own.cert);
-            let made = Arc::new(Verifier { listener, trust: Arc::clone(trust) });
-            verifier = Some(Arc::clone(&made));
-            builder.with_client_cert_verifier(made)
-        }
-    };
-    let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-    // Offer HTTP/2 first in ALPN. HTTP/1.1 is for requests other than gRPC, on listeners that serve them.
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    if let Some(path) = client_authority {
+        let listener = authorities(path, policy)?;
+        authority_keys.extend(listener.roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()));
+        let each = listener.certificates().chunks(1).filter_map(validity);
+        authority_valid = each.max_by_key(|valid| valid.end);
+        keys = AuthorityKeys::of(&listener, &own.cert);
+        verifier = Some(Arc::new(Verifier { listener, trust: Arc::clone(trust) }));
+    }
+    let own = Arc::new(SingleCertAndKey::from(own));
+    let configs = ServerConfigs::new(policy, |builder| {
+        let builder = match verifier.clone() {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
+            None => builder.with_no_client_auth(),
+        };
+        let mut config = builder.with_cert_resolver(own.clone());
+        // Offer HTTP/2 first in ALPN. HTTP/1.1 is for requests other than gRPC, on listeners that serve them.
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config
+    });
     Ok(Loaded {
-        config: Arc::new(config),
+        configs,
         verifier,
         hosts: leaf.as_deref().and_then(Summary::read).map(|summary| summary.hosts).unwrap_or_default(),
         leaf,

@@ -2,5 +2,6 @@
 
 mod connection_limit;
 mod handshakes;
+mod key_exchange;
 mod resumption;
 mod streams;
