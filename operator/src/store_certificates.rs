@@ -12,7 +12,10 @@ use kube::Api;
 use kube::api::{ObjectMeta, Patch};
 use pontoon_tls::Summary;
 use pontoon_tls::issue::{BACKDATE, Ca, Issued};
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose};
+use rcgen::{
+    CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256,
+};
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::Deserialize;
@@ -111,7 +114,7 @@ impl Wanted {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         Ok(Issued { certificate: params.signed_by(&key, &issuer)?.pem(), key: key.serialize_pem() })
     }
 }
@@ -192,7 +195,9 @@ mod tests {
         let (wanted, day) =
             (Wanted { name: "store".into(), dns: ["*.db.svc".into()].into() }, Duration::from_secs(86_400));
         let read = |issued: &Issued| summaries(&issued.certificate).remove(0);
-        let mut leaf = read(&wanted.issue(&secret, day).unwrap());
+        let issued = wanted.issue(&secret, day).unwrap();
+        assert_eq!(KeyPair::from_pem(&issued.key).unwrap().algorithm(), &PKCS_ECDSA_P256_SHA256);
+        let mut leaf = read(&issued);
         assert!(wanted.is_met_by(&leaf, &read(&ca), day));
         assert!(
             !wanted.is_met_by(&leaf, &read(&other), day) && !wanted.is_met_by(&leaf, &read(&ca), 2 * day)

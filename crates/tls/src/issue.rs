@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
 };
 
 use crate::certificate::KEYSPACE_URI;
@@ -21,6 +21,11 @@ pub struct IssueError(String);
 
 pub(crate) fn failed(error: impl std::fmt::Display) -> IssueError {
     IssueError(error.to_string())
+}
+
+/// Generates a P-256 key. rcgen's default is P-384, with which a handshake takes several times the CPU time.
+pub(crate) fn new_key() -> Result<KeyPair, IssueError> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
 /// A certificate and its private key, in PEM.
@@ -83,7 +88,7 @@ pub fn pinned_by_all(name: &str, keyspaces: &[&str], lifetime: Duration) -> Resu
     }
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let key = KeyPair::generate().map_err(failed)?;
+    let key = new_key()?;
     let certificate = params.self_signed(&key).map_err(failed)?;
     Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
 }
@@ -94,7 +99,7 @@ impl Ca {
     /// # Errors
     /// The system has no random numbers.
     pub fn create(name: &str) -> Result<Issued, IssueError> {
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         let certificate = ca_params(name)?.self_signed(&key).map_err(failed)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
     }
@@ -119,8 +124,23 @@ impl Ca {
         if !hosts.is_empty() {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         let certificate = params.signed_by(&key, &self.0).map_err(failed)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_key_is_on_p256() {
+        let ca = Ca::create("ca").expect("a CA");
+        let signed = Ca::open("ca", &ca.key).expect("its key").issue("store", &[], LIFETIME_MAX);
+        for issued in [Ok(ca), signed, pinned("tenant", "a", LIFETIME_MAX)] {
+            let key = KeyPair::from_pem(&issued.expect("a certificate").key).expect("a key");
+            assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
+        }
     }
 }

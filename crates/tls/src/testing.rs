@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
 
 use crate::Certificate;
+use crate::issue::new_key;
 
 /// A CA for tests.
 #[derive(Debug)]
@@ -21,7 +22,7 @@ impl Authority {
         let mut params = CertificateParams::new([]).expect("no names");
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("signs"))
+        Self(CertifiedIssuer::self_signed(params, new_key().expect("a key")).expect("signs"))
     }
 
     /// Writes the CA's certificate to `ca.pem` in the directory.
@@ -71,7 +72,7 @@ impl Authority {
         for uri in uris {
             params.subject_alt_names.push(SanType::URI((*uri).try_into().expect("ASCII")));
         }
-        let key = KeyPair::generate().expect("a key");
+        let key = new_key().expect("a key");
         let certificate = params.signed_by(&key, &self.0).expect("signs");
         let file = |extension| directory.join(format!("{name}.{extension}"));
         let files = Certificate { chain: file("pem"), key: file("key") };

@@ -11,7 +11,7 @@
 use rcgen::{KeyPair, PublicKeyData as _};
 use ring::{digest, hmac};
 
-use crate::issue::{IssueError, Issued, LIFETIME_MAX, failed, params};
+use crate::issue::{IssueError, Issued, LIFETIME_MAX, failed, new_key, params};
 use crate::summary::Summary;
 
 /// The private key of a certificate whose token does not exist yet.
@@ -33,7 +33,7 @@ impl TokenKey {
     /// # Errors
     /// The system has no random numbers.
     pub fn generate() -> Result<Self, IssueError> {
-        KeyPair::generate().map(Self).map_err(failed)
+        new_key().map(Self)
     }
 
     fn digest(&self) -> digest::Digest {
