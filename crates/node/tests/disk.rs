@@ -279,13 +279,15 @@ async fn a_leader_stays_while_all_disks_hang() {
 async fn a_store_whose_last_sync_hung_declines_a_transfer_until_it_has_tested_its_disk() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
+    // An election would make the follower sync again, so a stall of the machine must not cause one.
+    let timer = cluster.double_election_timer(leader, 3).await;
     let (node, follower) = (&cluster.stores[leader].node, (leader + 1) % 3);
     let (target, before) = (&cluster.stores[follower], term(&cluster, leader));
     cluster.propose(leader, "before the hang").await;
     followers_catch_up(&cluster, leader).await;
     target.disk.hang(true);
     cluster.propose(leader, "during the hang").await;
-    let hangs = || Duration::from_micros(log(&cluster, follower).sync_pending_micros()) > 2 * TIMER;
+    let hangs = || Duration::from_micros(log(&cluster, follower).sync_pending_micros()) > timer + TIMER;
     until("the sync to hang", || async { hangs().then_some(()) }).await;
     target.disk.hang(false);
     followers_catch_up(&cluster, leader).await;

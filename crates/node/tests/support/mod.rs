@@ -374,13 +374,19 @@ impl Cluster {
 
     /// Raises the election timeout, and with it the timeout of a leader transfer, beyond the patience of any test.
     pub(crate) async fn disable_timeouts(&self, leader: usize) {
+        self.double_election_timer(leader, 10).await;
+    }
+
+    /// Doubles the election timeout several times, and returns the new one.
+    pub(crate) async fn double_election_timer(&self, leader: usize, times: u32) -> Duration {
         let node = &self.stores[leader].node;
         let timer = node.group_status(GROUP).await.expect("a replica").core.election_timer_ms;
-        for millis in (1..=10).map(|doublings| timer << doublings) {
+        for millis in (1..=times).map(|doublings| timer << doublings) {
             until("a longer timer", || async { node.try_change_election_timer(GROUP, millis).await.ok() })
                 .await;
         }
         self.propose(leader, "the timer has changed").await;
+        Duration::from_millis(timer << times)
     }
 
     /// Stops all stores.
