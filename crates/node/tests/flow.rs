@@ -27,6 +27,9 @@ fn configure(mode: Mode) -> impl Fn(&mut NodeConfig) {
         // The proposal timeout must exceed the longest time that a leader keeps a forwarded command in its
         // wait queue.
         config.propose_timeout = Duration::from_secs(8);
+        // These tests use much CPU time. On a busy machine, a short election timeout would cause elections, and would
+        // fail forwarded commands: they time out after two election timeouts without a response from the leader.
+        config.election_timer_ms = 4_000;
     }
 }
 
@@ -90,13 +93,17 @@ async fn pools_fill(cluster: &Cluster) {
     .await;
 }
 
-/// Waits until the leader streams to both followers. Until then, writes wait in the send queue of a follower that
+/// Returns the leader's description of its followers' send queues.
+async fn send_queues(cluster: &Cluster, leader: usize) -> Option<String> {
+    cluster.stores[leader].node.group_status(GROUP).await?.flow
+}
+
+/// Waits until the leader streams to all followers. Until then, writes wait in the send queue of a follower that
 /// connected late.
 async fn streams_open(cluster: &Cluster, leader: usize) {
     until("streams", || async {
-        let status = cluster.stores[leader].node.group_status(GROUP).await;
-        let words = status.and_then(|status| status.flow)?;
-        (words.matches("queue [").count() == 2).then_some(())
+        let queues = send_queues(cluster, leader).await?.matches("queue [").count();
+        (queues == cluster.stores.len() - 1).then_some(())
     })
     .await;
 }
@@ -143,7 +150,7 @@ async fn a_lagging_follower_gets_a_send_queue_and_does_not_slow_the_others() {
     assert!(all - sent >= 64, "it was sent {sent} of {all}");
     let tokens = pool(&cluster, leader, slow).expect("it was sent to");
     assert!(tokens.send_available.regular <= 0, "{tokens:?}");
-    let why = cluster.stores[leader].node.group_status(GROUP).await.and_then(|status| status.flow);
+    let why = send_queues(&cluster, leader).await;
     assert!(why.is_some_and(|why| why.contains("queue [")), "status says who waits");
     until("the quick one's tokens", || async { pool(&cluster, leader, quick).filter(is_full).map(|_| ()) })
         .await;
@@ -160,23 +167,13 @@ async fn a_lagging_follower_gets_a_send_queue_and_does_not_slow_the_others() {
 /// Regular writes are unaffected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
-    let mut modes = vec![Mode::ElasticOnly, Mode::All];
-    let mut deposed = 0;
-    while let Some(mode) = modes.pop() {
+    for mode in [Mode::All, Mode::ElasticOnly] {
         let cluster = Cluster::start_with(3, configure(mode)).await;
         let leader = cluster.leader().await;
         let (slow, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        // Low-priority writes wait only for followers to which the leader streams entries. That excludes a
-        // follower that has just connected, so wait for streaming to start.
-        let words = || async { cluster.stores[leader].node.group_status(GROUP).await.and_then(|s| s.flow) };
-        let before = cluster.stores[leader].node.leadership(GROUP);
-        until("streams", || async {
-            let full = pool(&cluster, leader, slow).is_some_and(|pool| is_full(&pool));
-            let open = words().await.is_some_and(|words| words.matches("queue [").count() == 2);
-            let moved = cluster.stores[leader].node.leadership(GROUP) != before;
-            (moved || (full && open)).then_some(())
-        })
-        .await;
+        // Low-priority writes wait only for followers to which the leader streams entries.
+        streams_open(&cluster, leader).await;
+        until("full pools", || async { pool(&cluster, leader, slow).filter(is_full) }).await;
         let stuck = cluster.stores[slow].applied.lock().unwrap_or_else(PoisonError::into_inner);
         // Write enough to block low-priority writes: more than the slow follower's backlog limit and its
         // low-priority tokens together.
@@ -185,17 +182,7 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
             write_at_once(&cluster, other, Class::Elastic, 16),
             write(&cluster, leader, Class::Regular, 32),
         );
-        let why = words().await;
-        if cluster.stores[leader].node.leadership(GROUP) != before {
-            // A busy machine can cause an election. A new leader starts with full token pools, so repeat the
-            // test.
-            deposed += 1;
-            assert!(deposed < 10, "no leader stays");
-            modes.push(mode);
-            drop(stuck);
-            cluster.stop().await;
-            continue;
-        }
+        let why = send_queues(&cluster, leader).await;
         assert!(regular.iter().all(Result::is_ok), "{mode:?}: {regular:?}");
         let overloaded =
             |one: &Result<Bytes, ProposeError>| matches!(one, Err(ProposeError::Overloaded { .. }));
@@ -218,28 +205,16 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
 /// while other stores reply to the clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_apply_backlog_limit_applies_to_the_leader_too() {
-    let mut deposed = 0;
-    let mut modes = vec![Mode::Off, Mode::All];
-    while let Some(mode) = modes.pop() {
+    for mode in [Mode::All, Mode::Off] {
         let cluster = Cluster::start_with(3, configure(mode)).await;
         let leader = cluster.leader().await;
         let other = (leader + 1) % 3;
         assert!(write(&cluster, other, Class::Regular, 1).await[0].is_ok());
-        let leads = cluster.stores[leader].node.leadership(GROUP);
         let stuck = cluster.stores[leader].applied.lock().unwrap_or_else(PoisonError::into_inner);
         let before = last_index(&cluster, leader).await;
         let told = write(&cluster, other, Class::Regular, 96).await;
         let taken = last_index(&cluster, leader).await - before;
         drop(stuck);
-        if cluster.stores[leader].node.leadership(GROUP) != leads {
-            // A busy machine can cause an election. The new leader's state machine is not stuck, so repeat
-            // the test.
-            deposed += 1;
-            assert!(deposed < 10, "no leader stays");
-            modes.push(mode);
-            cluster.stop().await;
-            continue;
-        }
         let done = told.iter().filter(|one| one.is_ok()).count();
         let wrong = told.iter().find(|one| !matches!(one, Ok(_) | Err(ProposeError::Overloaded { .. })));
         assert!(wrong.is_none(), "{mode:?}: {wrong:?}");
@@ -284,61 +259,41 @@ async fn a_quiesced_leader_wakes_for_a_command_that_has_to_wait() {
 /// log complete. The rest are rejected before they time out, on any store, and are never applied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_a_quorum_does_not_admit_are_rejected_and_not_applied() {
-    let mut deposed = 0;
-    loop {
-        let cluster = Cluster::start_with(5, configure(Mode::All)).await;
-        let leader = cluster.leader().await;
-        let other = (leader + 4) % 5;
-        let before = cluster.stores[leader].node.leadership(GROUP);
-        let words = || async { cluster.stores[leader].node.group_status(GROUP).await.and_then(|s| s.flow) };
-        until("streams", || async {
-            let open = words().await.is_some_and(|words| words.matches("queue [").count() == 4);
-            let moved = cluster.stores[leader].node.leadership(GROUP) != before;
-            (moved || open).then_some(())
+    let cluster = Cluster::start_with(5, configure(Mode::All)).await;
+    let leader = cluster.leader().await;
+    let other = (leader + 4) % 5;
+    streams_open(&cluster, leader).await;
+    let stuck: Vec<_> = (1..4)
+        .map(|n| {
+            let applied = &cluster.stores[(leader + n) % 5].applied;
+            applied.lock().unwrap_or_else(PoisonError::into_inner)
         })
-        .await;
-        let stuck: Vec<_> = (1..4)
-            .map(|n| {
-                let applied = &cluster.stores[(leader + n) % 5].applied;
-                applied.lock().unwrap_or_else(PoisonError::into_inner)
-            })
-            .collect();
-        let (here, elsewhere) = tokio::join!(
-            write_at_once(&cluster, leader, Class::Regular, 160),
-            write_at_once(&cluster, other, Class::Regular, 32),
-        );
-        let why = words().await;
-        drop(stuck);
-        if cluster.stores[leader].node.leadership(GROUP) != before {
-            // A busy machine can cause an election. A new leader starts with full token pools, so repeat the
-            // test.
-            deposed += 1;
-            assert!(deposed < 10, "no leader stays");
-            cluster.stop().await;
-            continue;
-        }
-        let overloaded =
-            |one: &&Result<Bytes, ProposeError>| matches!(one, Err(ProposeError::Overloaded { .. }));
-        for (at, results) in [("here", &here), ("elsewhere", &elsewhere)] {
-            let wrong = results.iter().find(|one| one.is_err() && !overloaded(one));
-            assert!(wrong.is_none(), "{at}: {wrong:?}: {why:?}");
-        }
-        assert!(here.iter().any(|one| overloaded(&one)), "{why:?}");
-        let done = here.iter().chain(&elsewhere).filter(|one| one.is_ok()).count();
-        assert!(done > 0, "nothing began: {why:?}");
-        // Every store applies exactly the commands that succeeded.
-        write(&cluster, leader, Class::Regular, 1).await.remove(0).expect("there is room again");
-        until("all stores", || async {
-            // Do not count the cluster's start-up command, "first". It may have been proposed twice, and
-            // applied late.
-            let count = |at| cluster.applied(at).iter().filter(|command| *command != "first").count();
-            (0..5).all(|at| count(at) == done + 1).then_some(())
-        })
-        .await;
-        pools_fill(&cluster).await;
-        cluster.stop().await;
-        return;
+        .collect();
+    let (here, elsewhere) = tokio::join!(
+        write_at_once(&cluster, leader, Class::Regular, 160),
+        write_at_once(&cluster, other, Class::Regular, 32),
+    );
+    let why = send_queues(&cluster, leader).await;
+    drop(stuck);
+    let overloaded = |one: &&Result<Bytes, ProposeError>| matches!(one, Err(ProposeError::Overloaded { .. }));
+    for (at, results) in [("here", &here), ("elsewhere", &elsewhere)] {
+        let wrong = results.iter().find(|one| one.is_err() && !overloaded(one));
+        assert!(wrong.is_none(), "{at}: {wrong:?}: {why:?}");
     }
+    assert!(here.iter().any(|one| overloaded(&one)), "{why:?}");
+    let done = here.iter().chain(&elsewhere).filter(|one| one.is_ok()).count();
+    assert!(done > 0, "nothing began: {why:?}");
+    // Every store applies exactly the commands that succeeded.
+    write(&cluster, leader, Class::Regular, 1).await.remove(0).expect("there is room again");
+    until("all stores", || async {
+        // Do not count the cluster's start-up command, "first". It may have been proposed twice, and
+        // applied late.
+        let count = |at| cluster.applied(at).iter().filter(|command| *command != "first").count();
+        (0..5).all(|at| count(at) == done + 1).then_some(())
+    })
+    .await;
+    pools_fill(&cluster).await;
+    cluster.stop().await;
 }
 
 /// Leaders, flow-control limits and the flow-control mode change under load. No write fails, and all tokens
