@@ -44,31 +44,6 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
     cluster.stores[at].node.leadership(GROUP).expect("a replica").0
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_with_a_full_disk_transfers_to_a_store_with_space() {
-    let cluster = Cluster::start(3).await;
-    let full = cluster.leader().await;
-    // The follower with the lowest id has a full disk too. It declines the transfer, and the leader tries the
-    // other one.
-    let also_full = usize::from(full == 0);
-    let before = term(&cluster, full);
-    // Fill the follower's disk first: the leader starts a transfer as soon as it sees that its own disk is
-    // full.
-    for at in [also_full, full] {
-        leave(&cluster, at, 50 << 10);
-        space_becomes(&cluster, at, Space::Low).await;
-    }
-    // A command that is proposed on any store waits for the leader transfer, and then succeeds.
-    for at in 0..3 {
-        let told = cluster.try_propose(at, format!("asked at {at}")).await;
-        assert!(told.is_ok(), "asked at {at}: {told:?}");
-    }
-    assert_eq!(cluster.leader().await, 3 - full - also_full);
-    assert_eq!(term(&cluster, full), before + 1, "the other full one was elected on the way");
-    assert!((0..3).all(|at| log(&cluster, at).failed().is_none()));
-    cluster.stop().await;
-}
-
 /// Returns a cluster without timeouts, its leader, and its first choice of a successor, whose disk is full.
 async fn cluster_with_a_full_successor() -> (Cluster, usize, usize) {
     let cluster = Cluster::start(3).await;
@@ -125,10 +100,17 @@ async fn a_stopping_leader_passes_over_a_full_store() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_with_a_full_disk_passes_over_a_full_store_without_a_timeout() {
     let (cluster, leader, full) = cluster_with_a_full_successor().await;
+    let before = term(&cluster, leader);
     leave(&cluster, leader, 50 << 10);
     space_becomes(&cluster, leader, Space::Low).await;
-    cluster.try_propose(leader, "to the next leader").await.expect("the store with space takes over");
-    assert!(leads(&cluster, 3 - leader - full));
+    // A command that is proposed on any store waits for the leader transfer, and then succeeds.
+    for at in [leader, full, 3 - leader - full] {
+        let told = cluster.try_propose(at, format!("asked at {at}")).await;
+        assert!(told.is_ok(), "asked at {at}: {told:?}");
+    }
+    assert_eq!(cluster.leader().await, 3 - leader - full);
+    assert_eq!(term(&cluster, leader), before + 1, "the other full one was elected on the way");
+    assert!((0..3).all(|at| log(&cluster, at).failed().is_none()));
     cluster.stop().await;
 }
 
