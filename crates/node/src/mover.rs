@@ -57,6 +57,7 @@ impl StepThrottle {
         let activity = Activity {
             is_silent: silent_ms(core, replica).is_some_and(|ms| ms >= core.election_timer_ms),
             since_forward: node.since_forward(group, replica.store).await,
+            election_timeout: Duration::from_millis(core.election_timer_ms),
         };
         let now = Instant::now();
         let drain = self.draining.entry((group, replica)).or_insert_with(|| Drain::new(now, core.term));

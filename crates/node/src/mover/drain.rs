@@ -8,7 +8,7 @@ use std::time::Duration;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::Term;
 
-/// A replica is removed once one leader has watched it for this time, and it has forwarded no command meanwhile.
+/// A replica is removed once one leader has watched it for this time, and it has no command in flight.
 const DELAY: Duration = Duration::from_secs(1);
 /// A replica that keeps forwarding commands is removed after this time.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -19,8 +19,16 @@ pub(super) struct Activity {
     /// The replica has responded in this term, but not within the election timeout. One that has not responded yet may merely be
     /// slower than the others.
     pub(super) is_silent: bool,
-    /// The time since its store last forwarded a command to this one.
+    /// The time since its store last forwarded a command to this one, or asked about one.
     pub(super) since_forward: Option<Duration>,
+    pub(super) election_timeout: Duration,
+}
+
+impl Activity {
+    /// A store asks about a command in flight after each election timeout, up to a quarter of that late.
+    fn may_have_commands(self) -> bool {
+        self.since_forward.is_some_and(|it| it < DELAY.max(self.election_timeout * 3 / 2))
+    }
 }
 
 /// The wait for one replica that is marked for removal.
@@ -42,8 +50,7 @@ impl Drain {
         if term != self.term {
             (self.term, self.watched_since) = (term, now);
         }
-        let is_unused =
-            now - self.watched_since >= DELAY && activity.since_forward.is_none_or(|it| it >= DELAY);
+        let is_unused = now - self.watched_since >= DELAY && !activity.may_have_commands();
         is_unused || activity.is_silent || now - self.began_at >= TIMEOUT
     }
 }
@@ -52,7 +59,7 @@ impl Drain {
 mod tests {
     use super::*;
 
-    const UNKNOWN: Activity = Activity { is_silent: false, since_forward: None };
+    const UNKNOWN: Activity = Activity { is_silent: false, since_forward: None, election_timeout: DELAY };
 
     #[test]
     fn each_new_leader_watches_the_replica_before_it_removes_it() {
@@ -62,6 +69,19 @@ mod tests {
         let is_over =
             polls.map(|(ms, term)| drain.is_over(start + Duration::from_millis(ms), Term(term), UNKNOWN));
         assert_eq!(is_over, [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn a_replica_stays_between_two_queries_about_a_slow_command() {
+        let start = Instant::now();
+        let is_over = |(timeout, since_forward)| {
+            let election_timeout = Duration::from_millis(timeout);
+            let since_forward = Some(Duration::from_millis(since_forward));
+            let activity = Activity { is_silent: false, since_forward, election_timeout };
+            Drain::new(start, Term(1)).is_over(start + TIMEOUT / 2, Term(1), activity)
+        };
+        assert_eq!([(1_000, 1_250), (4_000, 5_000), (100, 999)].map(is_over), [false; 3]);
+        assert_eq!([(1_000, 1_500), (4_000, 6_000), (100, 1_000)].map(is_over), [true; 3]);
     }
 
     #[test]
