@@ -441,7 +441,9 @@ impl Shared {
             self.store.registry.borrow().group_named(name)?,
             self.store.node.store(),
         );
-        if own.condition == Condition::Serving
+        // A replica that is marked for removal serves until the reconciler withdraws it. If its calls left earlier, the leader would
+        // remove it as unused, and they would return to it once the store is no longer alert.
+        if matches!(own.condition, Condition::Serving | Condition::Indirect)
             || has_stopped_rpc(&self.store.node)
             || !self.dispatcher.channels.has_tunnels()
         {

@@ -117,10 +117,11 @@ async fn a_replica_is_not_removed_while_its_store_writes_through_it() {
     let stays = (0..4).find(|at| ![from, to].contains(at)).expect("there are four stores");
     until("the new replica votes", || voters(&cluster, stays, "k0").contains(&all[to])).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    stop.cancel();
-    assert_eq!(writers.join_all().await, [Ok(()), Ok(()), Ok(())]);
     let members =
         || cluster.cli(stays).json(&["status", "--group", "k0"])["servers"].as_array().map(Vec::len);
+    assert_eq!(members(), Some(4), "the old replica was removed while it was in use");
+    stop.cancel();
+    assert_eq!(writers.join_all().await, [Ok(()), Ok(()), Ok(())]);
     until("the old replica is removed", || members() == Some(3)).await;
 }
 
