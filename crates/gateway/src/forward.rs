@@ -39,7 +39,8 @@ use pontoon_http2::EncodedHead;
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, with_name};
 use pontoon_kv::{FastPathResponse, outcome};
 use pontoon_node::internal::{
-    Candidate, Condition, Need, has_stopped_rpc, health_changes, is_alert, ranked_stores, replica_health,
+    Candidate, Condition, Need, awaits_report, has_stopped_rpc, health_changes, is_alert, ranked_stores,
+    replica_health, until_reported,
 };
 use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::{GroupId, StoreId};
@@ -140,8 +141,11 @@ impl Forwarder {
         if let Route::Starting = route {
             route = self.0.route_during_startup(request).await;
         }
+        if let Route::Unknown(name) | Route::NotOpen(name) = &route {
+            route = self.0.route_after_lookup(request, name).await;
+        }
         match route {
-            Route::Unknown(name) | Route::NotOpen(name) => self.0.route_after_lookup(request, &name).await,
+            Route::Unreported(found) => self.0.route_after_report(request, found).await,
             settled => settled,
         }
     }
@@ -165,6 +169,7 @@ impl Forwarder {
             (_, Route::Remote(upstream)) => return Box::pin(upstream::forward(shared, upstream, request)),
             (_, Route::Refused(status)) => return Box::pin(std::future::ready(status.into_http())),
             (_, Route::Local(found)) => found,
+            (_, Route::Unreported(found)) => Some(found),
             // The local service tells the client that the keyspace is unknown.
             (_, Route::Starting | Route::Unknown(_) | Route::NotOpen(_)) => None,
         };
@@ -264,6 +269,8 @@ pub(crate) enum Route {
     Refused(Status),
     /// This store is still starting, and may not know yet which keyspaces exist or where they are.
     Starting,
+    /// The local replica is behind, and the other replicas have not reported their states yet.
+    Unreported(FoundKeyspace),
     /// No keyspace of this name is known here.
     Unknown(String),
     /// Another store forwarded the request here, but the keyspace is not open on this store.
@@ -319,6 +326,10 @@ impl Shared {
             let upstream = |stores| Route::Remote(Upstream { name: name.to_owned(), stores });
             if let Some(keyspace) = self.store.directory.find(name) {
                 let is_movable = is_alert(&self.store.node) && is_movable(request);
+                let is_unreported = |group| awaits_report(&self.store.node, group);
+                if is_movable && self.store.registry.borrow().group_named(name).is_some_and(is_unreported) {
+                    return Route::Unreported(FoundKeyspace(keyspace));
+                }
                 let better =
                     is_movable.then(|| self.better_than_local(request, name, connection())).flatten();
                 return better.map_or(Route::Local(Some(FoundKeyspace(keyspace))), upstream);
@@ -354,6 +365,15 @@ impl Shared {
             }
         }
         self.route(request, || self.connection())
+    }
+
+    /// Routes a request once the other replicas have reported their states. If they do not, the `local` one serves it.
+    async fn route_after_report(&self, request: &Request<()>, local: FoundKeyspace) -> Route {
+        until_reported(&self.store.node, &self.store.registry, local.0.group()).await;
+        match self.route(request, || self.connection()) {
+            route if route.is_settled() => route,
+            _ => Route::Local(Some(local)),
+        }
     }
 
     /// Requests that a keyspace be opened with priority, if it belongs on this store.

@@ -24,7 +24,7 @@ pub use crate::peers::features::Lacking;
 pub use crate::peers::health::{StoreHealth, test_disk};
 pub use crate::peers::liveness::{alive_stores, connected_peers, peers_where};
 pub use crate::peers::outages::report_outages;
-pub use crate::peers::ranking::{Candidate, is_outdone, ranked_stores};
+pub use crate::peers::ranking::{Candidate, awaits_report, is_outdone, ranked_stores, until_reported};
 pub use crate::peers::replicas::{Condition, ReplicaHealth};
 pub use crate::repair::log_damage::{LogDamage, LogScrub};
 pub use crate::store::Observer;

@@ -222,11 +222,15 @@ impl Node {
         {
             condition = Condition::Serving;
         }
-        if report.is_none() && self.inner.features.of(store).is_some_and(|it| it & features::VERSION_0_5 != 0)
-        {
+        if report.is_none() && self.reports_outages(store) {
             condition = condition.max(Condition::STARTING);
         }
         ReplicaHealth { store: self.health_of(store), condition }
+    }
+
+    /// Returns whether `store` runs a release that reports the states of its replicas.
+    pub(crate) fn reports_outages(&self, store: StoreId) -> bool {
+        self.inner.features.of(store).is_some_and(|it| it & features::VERSION_0_5 != 0)
     }
 
     pub(crate) fn activity(&self) -> &Activity {

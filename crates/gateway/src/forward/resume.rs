@@ -191,7 +191,7 @@ impl Call {
         let (shared, connection) = (&self.shared, self.account.ordinal());
         let local = |keyspace| Target::Local(Arc::downgrade(&keyspace));
         match shared.route(&self.head, || connection) {
-            Route::Local(Some(FoundKeyspace(keyspace))) => {
+            Route::Local(Some(FoundKeyspace(keyspace))) | Route::Unreported(FoundKeyspace(keyspace)) => {
                 // If the local replica has found no leader, another one may have.
                 let others = self.stalled_at.map(|_| shared.ranked(&self.head, &self.name, connection));
                 let others = others.into_iter().flatten().filter(|it| it.health.can_serve());

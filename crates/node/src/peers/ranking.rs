@@ -1,9 +1,11 @@
 //! Orders the stores to which a call can be forwarded.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_raft_core::types::StoreId;
+use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::internal::{self as links, Contact};
+use tokio::sync::watch;
 
 use crate::meta::{GroupRecord, Registry};
 use crate::node::Node;
@@ -13,6 +15,9 @@ use crate::peers::replicas::{Condition, ReplicaHealth};
 const NEAR_MS: u128 = 10;
 /// The most stores without a replica that one call tries.
 const DETOURS_MAX: usize = 2;
+/// The longest that a call waits for the first report of a peer, which may still be opening its replicas.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(2);
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A store to which a call can go.
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +74,31 @@ pub fn is_outdone(node: &Node, group: &GroupRecord, store: StoreId) -> bool {
     let mut voters = group.voters().map(|voter| node.replica_health(group, StoreId(voter.store)));
     // A store whose disk hangs sends its clients away instead.
     !(is_own && health.can_serve()) && voters.any(|other| health.is_worse_than(&other))
+}
+
+/// Returns whether this store's replica of `group` is behind, and another voter is connected but has not reported yet whether it is
+/// better off. A write that began here now would wait for the whole catch-up, because it cannot be repeated elsewhere.
+#[must_use]
+pub fn awaits_report(node: &Node, group: &GroupRecord) -> bool {
+    let is_unreported = |store| {
+        node.reports_outages(store)
+            && links::outages(node.transport(), store).is_none()
+            && node.health_of(store).is_responsive()
+    };
+    node.alerts().is_raised()
+        && group.voters().map(|voter| StoreId(voter.store)).any(is_unreported)
+        && node.replica_health(group, node.store()).condition == Condition::Behind
+        && !is_outdone(node, group, node.store())
+}
+
+/// Waits briefly while the replica of `group` [awaits a report](awaits_report).
+pub async fn until_reported(node: &Node, registry: &watch::Receiver<Arc<Registry>>, group: GroupId) {
+    let reported = async {
+        while registry.borrow().group(group).is_some_and(|group| awaits_report(node, group)) {
+            tokio::time::sleep(REPORT_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(REPORT_WAIT_MAX, reported).await;
 }
 
 /// Returns whether none of the `others` is of use, although a quorum of the group's `voters` may be running.

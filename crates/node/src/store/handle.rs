@@ -17,7 +17,7 @@ use super::replica::COMMAND_BYTES_MAX;
 use super::state_type::StateType;
 use super::wire::{Call, Inspected, Request};
 use crate::meta::ClusterVersion;
-use crate::peers::ranking::is_outdone;
+use crate::peers::ranking::{is_outdone, until_reported};
 use crate::requests::work_class;
 
 /// A group of a managed cluster. Created by [`Store::create_group`](crate::Store::create_group) and
@@ -385,6 +385,9 @@ impl GroupHandle {
     /// cannot serve while another is better off.
     async fn attempt(&self, request: Request, is_first: bool) -> Result<Bytes, ClusterError> {
         let (node, cursor) = (&self.0.managed.node, self.0.hints.cursor.load(Ordering::Relaxed));
+        if is_first && !request.is_stale && node.alerts().is_raised() {
+            Box::pin(until_reported(node, &self.0.managed.registry, self.0.id)).await;
+        }
         let store = {
             let registry = self.0.managed.registry.borrow();
             let group = registry

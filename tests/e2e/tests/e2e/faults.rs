@@ -7,6 +7,7 @@ mod lease_reads;
 mod locks;
 mod losses;
 mod peer_calls;
+mod restarts;
 mod scenarios;
 mod stale_registry;
 mod steadiness;
