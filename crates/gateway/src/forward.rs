@@ -456,15 +456,15 @@ impl Shared {
         name: &str,
         connection: u64,
     ) -> Option<Vec<StoreId>> {
-        let own = replica_health(
-            &self.store.node,
-            self.store.registry.borrow().group_named(name)?,
-            self.store.node.store(),
-        );
+        let (node, registry) = (&self.store.node, self.store.registry());
+        let group = registry.group_named(name)?;
+        let own = replica_health(node, group, node.store());
         // A replica that is marked for removal serves until the reconciler withdraws it. If its calls left earlier, the leader would
         // remove it as unused, and they would return to it once the store is no longer alert.
-        if matches!(own.condition, Condition::Serving | Condition::Indirect)
-            || has_stopped_rpc(&self.store.node)
+        let is_marked = own.condition == Condition::Indirect && group.on(node.store().0).is_some();
+        if own.condition == Condition::Serving
+            || is_marked
+            || has_stopped_rpc(node)
             || !self.dispatcher.channels.has_tunnels()
         {
             return None;
