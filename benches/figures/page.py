@@ -20,8 +20,18 @@ class Figure(NamedTuple):
 
     def rows(self) -> list[dict[str, str]]:
         """Returns the cells of each row by column title."""
-        titles, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in self.table.splitlines())
+        titles, _, *rows = ([cell.strip() for cell in line] for line in cells(self.table))
         return [dict(zip(titles, row, strict=True)) for row in rows]
+
+
+def cells(table: str) -> list[list[str]]:
+    return [line.split("|")[1:-1] for line in table.splitlines()]
+
+
+def without_empty_columns(table: str) -> str:
+    """Drops the columns that have no value in any row, because the figure's command does not measure them."""
+    columns = [column for column in zip(*cells(table), strict=True) if any(cell.strip(" -") for cell in column[2:])]
+    return "".join(f"|{'|'.join(line)}|\n" for line in zip(*columns, strict=True))
 
 
 def figures() -> dict[str, Figure]:
@@ -30,7 +40,7 @@ def figures() -> dict[str, Figure]:
 
 def replace_table(name: str, table: str) -> None:
     page, found = next((page, found) for page in PAGES for found in FIGURE.finditer(page.read_text()) if found["name"] == name)
-    page.write_text(found.string[: found.start("table")] + table + found.string[found.end("table") :])
+    page.write_text(found.string[: found.start("table")] + without_empty_columns(table) + found.string[found.end("table") :])
 
 
 def number(cell: str) -> float:
