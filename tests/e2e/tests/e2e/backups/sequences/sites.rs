@@ -282,13 +282,14 @@ impl Sites {
             }
             _ => {}
         }
-        let code =
-            if is_killed { None } else { process.wait(3 * PATIENCE).expect("the command ends").code() };
+        let status = if is_killed { None } else { process.wait(3 * PATIENCE) };
+        let code = status.and_then(|status| status.code());
         drop(process);
         if interruption.is_none() && code == Some(0) {
             self.durations.insert(subcommand, begun.elapsed());
         }
         let [stdout, stderr] = files.map(|path| std::fs::read_to_string(path).expect("text"));
+        assert!(is_killed || status.is_some(), "`{line}` does not end: {stderr}");
         if code != Some(0) {
             self.note(format!(
                 "    exit code {code:?}: {}",
