@@ -4,7 +4,7 @@
 //! Upstream skips two kinds of scenario, in which its client repeats a committed transaction. Here writes have idempotency
 //! keys.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pontoon_client::Client;
 use pontoon_harness::{ALLOWED, Cluster, Load, Open, all_there, arm, died, once, pontoon_at, retry};
@@ -282,7 +282,9 @@ async fn disruptive_server_that_slept() {
     for n in 0..3 {
         // When the follower resumes, its election timer has expired, but the leader is still alive.
         cluster.signal(follower, "STOP");
-        for _ in 0..10 {
+        // Slow puts must not lengthen the pause. After a longer one the links are down, which can move the leadership.
+        let resume_at = Instant::now() + Duration::from_millis(1500);
+        while Instant::now() < resume_at {
             cluster.put(leader, "w/x", &format!("{n}")).await;
             tokio::time::sleep(Duration::from_millis(150)).await;
         }
